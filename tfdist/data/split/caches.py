@@ -1,6 +1,8 @@
-"""Keeps the cache files of shares consistent: they add up only if all were cut from the same data.
+"""Keeps the ranks' cache files consistent under `shard_input`.
 
-So each has a file `.source` beside it, with a checksum of that data.
+Each rank caches only its share, and a cache file outlives the job. The shares add up to the dataset
+only if all of them were cut from the same data. So each cache file has a `.source` file beside it,
+with a checksum of the data that filled it.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,11 +13,15 @@ from tfdist.data.caches.cache_files import discard
 
 _SOURCE = ".source"
 Gather = Callable[[str, int], list[int]]
-"""A collective that returns the integers of all ranks, given a purpose and this rank's."""
+"""A collective that takes a purpose and this rank's integer, and returns every rank's integer."""
 
 
 def source_of(file: str, current: int) -> int:
-    """Returns the checksum of the data that a pass gets through a cache file."""
+    """Returns the checksum of the data that reading through a cache file would yield.
+
+    For a complete cache, that is the stored checksum, or -1 if none can be read. An incomplete
+    cache will be filled by this job, so the result is `current`, the checksum of this job's data.
+    """
     if not tf.io.gfile.exists(f"{file}.index"):
         return current
     try:
@@ -26,7 +32,10 @@ def source_of(file: str, current: int) -> int:
 
 
 def reconcile(files: Sequence[str], current: int, gather: Gather) -> None:
-    """Deletes a rank's caches of other data than the `current`, unless all ranks have such.
+    """Deletes this rank's stale cache files, and records the checksum for those yet to be filled.
+
+    A cache is stale if its checksum differs from `current`, the checksum of this job's data. Stale
+    caches are kept if all ranks have the same known checksum, since their shares still add up.
 
     This is a collective: every rank must call it.
     """

@@ -39,7 +39,7 @@ from tfdist.errors import RankMismatchError
 
 
 class _Step(NamedTuple):
-    """The shards of a step, those that are likely to follow, and the pass that they are from."""
+    """The shards of one step, the likely shards of the next step, and the number of the pass."""
 
     shards: Shards
     upcoming: Shards | None
@@ -48,7 +48,7 @@ class _Step(NamedTuple):
 
 @dataclasses.dataclass
 class Resumed:
-    """The pipeline of a resumed run, and how many steps it skips once it is read."""
+    """The pipeline of a resumed run, and the number of steps to skip when it is first read."""
 
     dataset: tf.data.Dataset
     share: SkippableShare
@@ -57,10 +57,11 @@ class Resumed:
 
 @dataclasses.dataclass(eq=False)
 class SplitInput(BatchSource):
-    """A rank's share.
+    """The batch source that makes global batches from the shares of all ranks.
 
     Attributes:
-        may_mix: Whether the samples of whole batches may be regrouped.
+        may_mix: Whether samples may move between batches where ranks read whole batches. It saves
+            sending them; see `BatchStream`.
     """
 
     common_dataset: tf.data.Dataset = dataclasses.field()
@@ -98,11 +99,11 @@ class SplitInput(BatchSource):
 
     @functools.cached_property
     def undecoded(self) -> tf.data.Dataset:
-        """This rank's elements, as `Passes` reads them."""
+        """This rank's elements, each paired with its index in the pass, as `Passes` expects."""
         return self._passes_over(self.share.dataset, tf.data.Dataset.repeat)
 
     def resumed(self) -> Resumed | None:
-        """Returns a version of `undecoded` that can drop its first steps without decoding them."""
+        """Returns a version of `undecoded` that can skip steps without decoding them, or None."""
         share = skippable_share(self.share, self.common_dataset, self.world.rank)
         if share is None:
             return None
@@ -129,7 +130,7 @@ class SplitInput(BatchSource):
     def read(
         self, iterator: tf.data.Iterator, peers: Peers, name: int, resumed: Resumed | None = None
     ) -> Iterator[_Step]:
-        """Yields what each step gets."""
+        """Yields the shards of each step, from an iterator over `undecoded` or over `resumed`."""
         layout = self.share.layout
         passes = Passes(iterator)
         arguments = passes, self._spec, layout, self.world, peers, name
@@ -181,7 +182,7 @@ class SplitDataset(RankDataset):
         steps = source.read(pipeline, self._strategy._coordinator, name, resumed)
         elements = _Elements(steps, source.share, self._strategy)
         in_graph = source.current.replace(elements, pipeline)
-        # Without the second source, the step that finds the pipeline's end would destroy it.
+        # Hold the pipeline too, or the step that reaches its end would have to destroy it.
         sources = (elements, pipeline)
         iterator = _SplitIterator(
             in_graph, sources, self._strategy, source.elements, source.padding
@@ -192,7 +193,7 @@ class SplitDataset(RankDataset):
 
 
 class _Elements:
-    """An iterator over "fingerprinted shards", which may copy the next ones to the GPUs."""
+    """An iterator over "fingerprinted shards", which can prefetch the next shards to the GPUs."""
 
     def __init__(
         self,
@@ -212,7 +213,7 @@ class _Elements:
         return self
 
     def __next__(self) -> tuple[np.int64, object]:
-        # On GPUs, the error at the end of the data could also fail a copy that is still running.
+        # Finish the running copy first: on GPUs, the end-of-data error could make it fail too.
         copied, on_gpus = (self._copy[0], self._copy[1].result()) if self._copy else (None, ())
         self._copy = None
         try:
@@ -227,7 +228,8 @@ class _Elements:
             values = on_gpus if copied is shards else self._to_devices(shards)
             if upcoming is not None:
                 self._copy = upcoming, self.copier.submit(self._to_devices, upcoming)
-        # After the first read of a pass, a Python source has chosen its order.
+        # Collect the facts after the first read of a pass, when a Python source has chosen its
+        # order.
         if pass_number != self._checked_pass and self._strategy.check_input != "off":
             self._checked_pass = pass_number
             self._update_checksum()

@@ -1,4 +1,9 @@
-"""Samples the files that several ranks read, since each assumes that the others see the same."""
+"""Checks that ranks which read the same files find the same contents in them.
+
+Where several ranks read one file, each keeps some records and relies on the others to keep the
+rest. If their copies of the file differ, records are silently lost or repeated. Hashing all data
+would be slow, so ranks compare a checksum of a few records of a few files.
+"""
 
 import contextlib
 import functools
@@ -22,15 +27,17 @@ _KEEP_ELEMENTS = ("assert_cardinality", "cache", "options", "prefetch", "repeat"
 
 
 def sample_files(shared: list[Node]) -> Callable[[], int]:
-    """Returns a function that hashes the size and first records of some files of these datasets.
+    """Returns a function that hashes the sizes and first records of some files of `shared`.
 
-    It reads copies of the pipelines without their shuffles and caches, which thus stay as they are.
+    `shared` holds the transformations that several ranks run on the same elements. The function
+    reads copies of them without shuffles and caches, so it advances no shuffle and fills no cache.
     """
     nodes = [node for last in shared for node in _with_implementations(last)]
     samples = [sample for node in nodes for sample in _samples_of(node)]
 
     def checksum() -> int:
-        # Opening the readers takes longer than an epoch over a small cache.
+        # Reread only if a file may have changed: opening the readers takes longer than an epoch
+        # over a small cache.
         versions = [_version_of(name) for names, _ in samples for name in names]
         if not all(versions) or not all(names for names, _ in samples):
             read.cache_clear()
@@ -81,7 +88,7 @@ def _fingerprints(records: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def _some_elements(node: Node) -> tf.data.Dataset | None:
-    """Returns evenly spaced elements of a list of files; None if it is no such list."""
+    """Returns a few evenly spaced elements of a file list; None if they cannot be indexed."""
     if node.kind in _KEEP_ELEMENTS:
         return _some_elements(node.inputs[0])
     if node.kind in ("filter", "map", "skip", "take"):
@@ -95,7 +102,7 @@ def _some_elements(node: Node) -> tf.data.Dataset | None:
 
 
 def _version_of(path: bytes) -> tuple[int, ...]:
-    """Returns what changes when a local file is written; nothing for any other string."""
+    """Returns numbers that change when a local file is written; () if the path is no local file."""
     if not os.path.isfile(path):
         return ()
     status = os.stat(path)

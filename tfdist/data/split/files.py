@@ -1,4 +1,10 @@
-"""Splits a reader by its files where they mix as well, and otherwise by their records."""
+"""Splits a reader of files, such as `interleave(TFRecordDataset)`, among the ranks.
+
+Giving each rank separate files saves the most reading. But files are often sorted by class, so a
+rank with too few files would train on poorly mixed batches. The files are therefore divided into as
+many groups as still mix well. The ranks of one group all read its files, and each keeps some of the
+records.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,11 @@ _KEEP_VALUES = (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BY_POSITION)
 
 
 class FileSplitter:
-    """Splits `flat_map` and the like; `split` returns a share of the list of files."""
+    """Splits `flat_map`, `interleave` and similar readers.
+
+    The argument `split` is a function that returns a rank's share of the reader's input, which is
+    the list of files.
+    """
 
     def __init__(
         self, world: World, gather: caches.Gather | None, split: Callable[[Node, Selection], Part]
@@ -41,10 +51,14 @@ class FileSplitter:
         self._split = split
 
     def read(self, node: Node, selection: Selection) -> Part:
-        """Splits the input of a `flat_map` into groups, whose ranks split its records."""
+        """Returns this rank's share of a reader's records.
+
+        The files are divided into groups, and the ranks of a group divide the group's records.
+        """
         ops = operations(node.dataset)
         if any(op.type == "RepeatDataset" for op in ops):
-            # Endless inputs are mixed in equal parts, whichever rank has how many.
+            # A reader of endless datasets mixes them in equal parts, which an uneven split of the
+            # datasets would distort.
             return select(node, selection)
         count = len(selection.runs)
         groups = self._count_groups(node, selection)
@@ -62,12 +76,15 @@ class FileSplitter:
         return select(node, selection)._replace(readers_per_file=count)
 
     def _count_groups(self, node: Node, selection: Selection) -> int:
-        """Returns into how many groups files can be split, so that each mixes as all of them do.
+        """Returns the largest number of file groups in which records mix as well as in one process.
 
         One process mixes the files that it has open, and the records in its shuffle buffer. A group
-        needs twice as many of each, or it would hold the same few classes for good. Of 64 files
-        with 1,000 records each, 4 open and 8,000 buffered, 4 groups get 16,000 records each; 8
-        would get too few, so on 8 ranks each file has two readers.
+        needs twice that many files and twice that many records, or it would always hold the same
+        few classes.
+
+        For example, take 64 files of 1,000 records, with 4 files open and 8,000 records buffered. 4
+        groups get 16,000 records each, which is enough. 8 groups would get too few, so on 8 ranks
+        each file has two readers.
         """
         cycle = int(getattr(node.dataset, "_cycle_length", 1))
         if cycle == tf.data.AUTOTUNE:
@@ -78,7 +95,7 @@ class FileSplitter:
         if not selection.mixes:
             min_files, min_records = 1, 0
         num_files = nodes.count_files(node.inputs[0])
-        # If the ranks list other files, the first step says so.
+        # If the ranks list different numbers of files, the first step reports that.
         if math.isinf(min_records) or len(set(self._of_ranks(num_files or 0))) > 1:
             return 1
         for groups in file_groups(num_files, len(selection.runs)):
@@ -130,16 +147,18 @@ class FileSplitter:
             return reapply(node, files, stream=rank)
 
         def own_records(file: object) -> tf.data.Dataset:
-            # The turns depend on the file, and not on its position, which each rank shuffles.
+            # Offset the turns by the file's name: its position differs between ranks, since each
+            # shuffles the files.
             return take_turns(call_mapped(node.dataset, file), selection, _offset_of(file))
 
         return interleave_like(node, files, own_records)
 
 
 def _has_distinct_names(files: Node) -> bool:
-    """Returns whether `_offset_of` is known to tell all inputs of a reader apart.
+    """Returns whether `_offset_of` is known to give each input of a reader a different offset.
 
-    Inputs with one offset, as from a label alone, give their first records to the same rank.
+    Inputs with equal offsets give their first records to the same rank. That happens, for example,
+    if the only integer or string in an input is a class label.
     """
     if files.kind == "range":
         return True
@@ -160,7 +179,7 @@ def _offset_of(file: object) -> tf.Tensor:
 
 
 def _hash_names(arrays: list[tf.Tensor]) -> tf.Tensor:
-    """Hashes what all hosts share of each row: integers, and names without folders."""
+    """Hashes each row's integers and file names, without folders, which differ between hosts."""
     names = [
         tf.strings.regex_replace(array, "(?s)^.*/", "") if array.dtype == tf.string else array
         for array in filter(_is_name, arrays)

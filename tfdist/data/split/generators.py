@@ -1,4 +1,9 @@
-"""Seeds the random generators of Python code: by rank to augment, and alike to shuffle."""
+"""Seeds the random generators of Python input code under `shard_input`.
+
+Each rank runs the same Python code on different samples. While that code shuffles, all ranks must
+draw the same numbers, or their shares would overlap. While it augments, they must draw different
+numbers, or all would apply the same augmentations. So the generators are reseeded for each purpose.
+"""
 
 import contextlib
 import inspect
@@ -25,29 +30,30 @@ _MAX_OBJECTS = 10_000  # at each depth
 
 
 class SourceInfo(Record):
-    """A user's `PyDataset`, or the dataset of a `DataLoader`."""
+    """What tfdist attaches to a user's `PyDataset`, or to the dataset of a `DataLoader`."""
 
     generators = Field[tuple[object, ...]]()
-    """The random generators that it draws from without holding them as attributes."""
+    """The random generators that the dataset draws from, but that are not its attributes."""
 
 
 def common_seed(group: ProcessGroup) -> int:
-    """Draws a seed on rank 0. This is a collective: every rank must call it."""
+    """Returns a seed that rank 0 has drawn. This is a collective: every rank must call it."""
     seed = int(np.random.randint(2**31))
     return int(group.barrier(lambda: "seed the input", seed if group.rank == 0 else 0))
 
 
 def seed_generators(owner: object, *key: int) -> Callable[[], None]:
-    """Seeds the global generators, and those of `owner`.
+    """Seeds the global generators and the generators of the dataset `owner`, from `key`.
 
-    Returns a function that restores their states.
+    Returns a function that restores their previous states.
     """
     torch = imported_torch()
     attributes = [*getattr(owner, "__dict__", {}).values(), *SourceInfo.generators.get(owner, ())]
     op_seeds = getattr(context.context(), "_rng", None)  # seeds eager `tf.random`
     candidates = [random, np.random, op_seeds, torch and torch.default_generator, *attributes]
     restore = contextlib.ExitStack()
-    # Generators that are in step, as those of images and of masks, stay so.
+    # Generators in the same state get the same seed, so that an image and its mask are still
+    # augmented alike.
     numbers: dict[bytes, int] = {}
 
     def seed_for(state: object) -> int:
@@ -83,7 +89,7 @@ def seeded(owner: object, *key: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def seeded_by_rank(owner: object, group: ProcessGroup) -> Iterator[None]:
-    """Gives each rank other numbers within a block, and all the same ones afterwards.
+    """Seeds the generators differently on each rank in a block, and alike on all ranks after it.
 
     This is a collective: every rank must enter it.
     """
@@ -96,9 +102,10 @@ def seeded_by_rank(owner: object, group: ProcessGroup) -> Iterator[None]:
 
 
 def adopt_drawn_generators(owner: object, read: Callable[[], object]) -> None:
-    """Makes `seed_generators` cover those that a read of `owner` draws from, wherever they are.
+    """Finds the generators that `read` draws from, so that `seed_generators` seeds them too.
 
-    It looks in the objects that `owner` holds, and among the variables that its methods can see.
+    It searches the objects that the dataset `owner` holds, and the globals and closures of its
+    methods. A generator whose state changes during `read` is recorded in `SourceInfo`.
     """
     states = [(generator, pickle.dumps(generator)) for generator in _reachable_generators(owner)]
     read()
@@ -142,6 +149,6 @@ def _held_by(value: object) -> Iterable[object]:
 
 
 def _digest(state: object) -> bytes:
-    if isinstance(state, tuple):  # of Python or NumPy, whose second item holds the words
+    if isinstance(state, tuple):  # from Python or NumPy; item 1 is the Mersenne Twister state
         return np.asarray(state[1]).tobytes()
     return state.tobytes() if isinstance(state, np.ndarray) else repr(state).encode()

@@ -32,12 +32,17 @@ _NUM_COMPARED = 16  # samples
 
 
 class OwnLoader:
-    """Loads this rank's shard of each batch, or some whole batches if `collate_fn` may need them.
+    """Loads only this rank's share of a `DataLoader`.
 
-    All ranks run the user's sampler, with the generators that `TorchInput` keeps equal.
+    With the default `collate_fn`, a rank loads its shard of each batch. A custom `collate_fn` may
+    need whole batches, so then the ranks take turns to load whole batches. They do the same if a
+    batch has fewer samples than there are replicas.
+
+    Every rank runs the user's sampler in full. `TorchInput` keeps the ranks' generators equal, so
+    all get the same indices.
 
     Raises:
-        CannotSplitError: If the loader has no sampler of known length.
+        CannotSplitError: If the loader overrides `__iter__`, or has no sampler of known length.
     """
 
     def __init__(self, loader: DataLoader, world: World) -> None:
@@ -87,7 +92,7 @@ class OwnLoader:
             yield batch
 
     def close(self) -> None:
-        """Ends the workers of an abandoned pass; the garbage collector would break their pipes."""
+        """Ends an unfinished pass's workers, before the garbage collector breaks their pipes."""
         self._iterator = iter(())
 
     def _own(self, batches: list[list[int]]) -> list[list[int]]:
@@ -102,17 +107,19 @@ class OwnLoader:
         return [shard for shard in shards if shard]
 
     def _compare_samples(self, batches: list[list[int]]) -> None:
-        """Hashes some samples, since an index must mean the same one on all ranks."""
+        """Hashes some samples, so that ranks can check that an index means the same sample."""
         indices = batches[0][:_NUM_COMPARED] if self._makes_shards else batches[0]
         self._indices[:] = [indices]
         if self._probe is None:
-            # A dataset may work only in workers, and those that persist must not get this seed.
+            # Probe in workers, since a dataset may work only there, but not in persistent ones,
+            # which would keep the probe's seed.
             loader = copy.copy(self._loader)
             vars(loader)["persistent_workers"] = False
             self._probe = Probe(loader.dataset, lambda: next(iterate(loader)))
             self._facts["first samples"] = self._probe.first_checksum
             return
-        # Workers that persist keep the dataset as it was in the first pass.
+        # Persistent workers keep the dataset as it was in the first pass, so they need no new
+        # probe.
         num_own = sum(map(len, batches)) // self._world.size
         if is_cheap(len(indices), num_own) and not self._loader.persistent_workers:
             self._facts["samples"] = self._probe.checksum()

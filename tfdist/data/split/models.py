@@ -1,4 +1,8 @@
-"""Whether it can matter to a model which samples share a batch."""
+"""Decides whether a model's results depend on which samples share a batch.
+
+If they do not, `shard_input` may form other batches than one process would, and so read or send
+less.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +27,11 @@ def is_per_sample(model: keras.Model) -> bool:
 
 
 def evaluates_any_batches(model: keras.Model) -> bool:
-    """Returns whether `evaluate` has one result, up to rounding, however samples are batched.
+    """Returns whether `evaluate` gives the same result, up to rounding, for any batching.
 
-    Keras averages the losses of batches by their sizes. That gives the mean of all samples only if
-    each loss is a mean of its whole batch, without a mask. Some versions average the losses of
-    several outputs without weights.
+    Keras averages the losses of the batches, weighted by batch size. That is the mean over all
+    samples only if each loss is an unmasked mean over its batch. Models with several outputs are
+    excluded, since some versions of Keras average their losses without weights.
     """
     losses = _losses_of(model)
     outputs = getattr(model, "outputs", None) or ()

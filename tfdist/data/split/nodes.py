@@ -1,4 +1,4 @@
-"""What `pipeline` needs to know of a single transformation."""
+"""Questions that the splitting code asks about a transformation of a `tf.data` pipeline."""
 
 import math
 
@@ -17,7 +17,12 @@ def split_of(node: Node) -> Split:
 
 
 def is_shuffled(node: Node) -> bool:
-    """Returns whether elements come from a shuffle, through what neither groups nor counts them."""
+    """Returns whether a node's elements are in shuffled order.
+
+    They are if a shuffle precedes the node, and nothing in between groups elements or picks them by
+    position. So `shuffle(n).map(f).filter(g)` is shuffled, while `shuffle(n).batch(8)` and
+    `shuffle(n).take(8)` are not.
+    """
     if node.kind == "permutation" or (node.kind == "shuffle" and buffer_size(node) > 1):
         return True
     inputs = without_seeds(node) if node.kind == "zip" else node.inputs
@@ -26,7 +31,7 @@ def is_shuffled(node: Node) -> bool:
 
 
 def is_indexed(node: Node) -> bool:
-    """Returns whether any element of a dataset can be computed without the others."""
+    """Returns whether a dataset allows random access: computing an element from its index alone."""
     if node.kind in ("range", "tensor_slice"):
         return 0 <= int(node.dataset.cardinality()) <= _MAX_INDICES and all(
             isinstance(spec, tf.TensorSpec) for spec in tf.nest.flatten(node.dataset.element_spec)
@@ -36,7 +41,11 @@ def is_indexed(node: Node) -> bool:
 
 
 def without_seeds(node: Node) -> list[Node]:
-    """Returns the inputs of a `zip` but its random numbers, of which any sample may get any."""
+    """Returns the inputs of a `zip`, except for sources of random seeds.
+
+    `tfdist.data.augment` zips the samples with such a source. It does not matter which seed a
+    sample gets, so the source need not be split like the other inputs.
+    """
     return [other for other in node.inputs if not getattr(other.dataset, "_rerandomize", False)]
 
 
@@ -47,7 +56,7 @@ def buffer_size(shuffle: Node) -> float:
 
 
 def count_files(files: Node) -> int | None:
-    """Returns the length of one pass over the input of a reader, if it is known."""
+    """Returns the number of files in one pass over a reader's input; None if unknown or huge."""
     length = int(files.dataset.cardinality())
     if length == tf.data.INFINITE_CARDINALITY and len(files.inputs) == 1:
         return count_files(files.inputs[0])
@@ -65,7 +74,11 @@ def is_counted_repeat(node: Node) -> bool:
 
 
 def final_repeat(node: Node) -> Node | None:
-    """Returns a pipeline's only `repeat`, if it has a count and may as well come last."""
+    """Returns the `repeat(count)` that could move to the end of a pipeline; None if there is none.
+
+    It must be the pipeline's only `repeat`. Transformations such as `map`, `shuffle` and `batch`
+    may follow it, but not `take`, `zip` or `cache`.
+    """
     if is_counted_repeat(node):
         return None if any(other.kind == "repeat" for other in node.inputs[0].walk()) else node
     keeps_passes = split_of(node) in (Split.ONE_TO_ONE, Split.ANY_SHARE, Split.BATCH)
@@ -75,7 +88,10 @@ def final_repeat(node: Node) -> Node | None:
 
 
 def undoes_batch(node: Node) -> bool:
-    """Returns whether this is an `unbatch` whose `batch` is left out by `read_chain`."""
+    """Returns whether this is an `unbatch` that only undoes the `batch` before it.
+
+    `read_chain` leaves that `batch` out of the tree, so the `unbatch` changes nothing.
+    """
     return node.kind == "unbatch" and not node.why_global()
 
 
@@ -87,7 +103,11 @@ def may_reorder(op: tf.Operation) -> bool:
 
 
 def makes_buckets(node: Node) -> bool:
-    """Returns whether it groups by length; other groups, as by query, must stay complete."""
+    """Returns whether this is the `group_by_window` of `bucket_by_sequence_length`.
+
+    Buckets may be filled from a rank's share. Other groups, such as all results of one query, must
+    stay complete.
+    """
     if node.kind != "group_by_window":
         return False
     name = getattr(node.dataset._reduce_func._func, "__qualname__", "")

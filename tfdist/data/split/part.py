@@ -1,4 +1,4 @@
-"""A rank's share of one transformation, and how to take it from a dataset that all ranks have."""
+"""A rank's share of one transformation's output, and how to select it from the whole output."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from tfdist.plans.samples import own_indices
 
 
 class Part(NamedTuple):
-    """A rank's share of a transformation.
+    """A rank's share of one transformation's output.
 
     Attributes:
-        is_exact: Whether it has as many elements as if ranks took their turns in order.
-        is_reordered: Whether the shares do not add up to the order of one process.
-        shared: The transformations that other ranks run on the same elements.
-        cache_files: The files of its caches.
+        is_exact: Whether the share has exactly as many elements as the rank would get if the ranks
+            took turns on the whole output.
+        is_reordered: Whether the shares together have another order than one process would read.
+        shared: The transformations that other ranks also run, on the same elements.
+        cache_files: The files of the caches in `dataset`.
     """
 
     dataset: tf.data.Dataset
@@ -38,7 +39,15 @@ class Part(NamedTuple):
 
 
 def select(node: Node, selection: Selection) -> Part:
-    """Takes a rank's elements from a dataset that all ranks have."""
+    """Selects this rank's elements from a node's output, without splitting the node's inputs.
+
+    A source in memory is indexed directly. Any other dataset is computed in full by every rank,
+    which drops the elements of the others.
+
+    Raises:
+        CannotSplitError: If ranks might get the elements in different orders, or if default
+            sharding would save more work.
+    """
     dataset = node.dataset
     length = int(dataset.cardinality())
     if length == 1 and len(selection.runs) > 1:
@@ -53,7 +62,7 @@ def select(node: Node, selection: Selection) -> Part:
     if any(map(safety.reads_generator, upstream)):
         raise CannotSplitError(Unsplit.GENERATOR)
     if node.kind in (*BATCHES, "repeat", "shuffle") and any(n.kind == "map" for n in upstream):
-        # The default can shard that map.
+        # Every rank would run that map on all samples, which default sharding avoids.
         raise CannotSplitError(Unsplit.MAP_BEFORE_POSITION, node.kind)
     reasons = [other.why_global() for other in upstream if other.kind == "cache"]
     if any(reason and reason.cause is Unsharded.CACHE_FILE for reason in reasons):

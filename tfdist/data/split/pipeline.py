@@ -1,12 +1,13 @@
-"""Rebuilds a `tf.data` pipeline on one rank's share of its source.
+"""Rebuilds a `tf.data` pipeline so that one rank reads only its share of the source.
 
-The share moves from the end of the pipeline toward the source, as far as batches stay as good as
-those of one process. `table` says how far each transformation lets it.
+The earlier in the pipeline a rank drops the other ranks' elements, the less work it repeats. So the
+split is moved from the end toward the source, as far as batches stay as good as those of one
+process. `table` says which transformations it can move past.
 
-- Without a shuffle, a rank takes the positions of its shards, so that batches keep their members
-  and order. Only one-to-one transformations let positions through.
-- Before a shuffle, any fair share will do, so it also passes `filter` and readers of files. A rank
-  takes elements at random, and whole files only if it gets enough of them; see `files`.
+- Without a shuffle, a rank takes exactly the samples of its shards, so batches keep their
+  members and order. The split then moves only past one-to-one transformations, such as `map`.
+- Before a shuffle, any representative share will do, so the split also moves past `filter` and
+  readers. A rank takes elements at random, or whole files if it gets enough; see `files`.
 
 ```
 as written   files -> interleave -> shuffle -> map -> batch(256)
@@ -14,7 +15,7 @@ rank 1 of 4  a quarter of the files -> interleave -> shuffle -> map -> batch(64)
 or           files -> interleave(a quarter of the records) -> shuffle -> map -> batch(64)
 ```
 
-A share has the same members in every pass, so a cache of it stays right.
+A share has the same elements in every pass, so it can be cached.
 """
 
 from __future__ import annotations
@@ -63,8 +64,9 @@ def split_pipeline(
 ) -> Share:
     """Returns this rank's share of a dataset of global batches.
 
-    With `gather`, this is a collective: every rank must call it. Without, the rank decides alone,
-    and changes no file. `may_regroup` means that it cannot matter which samples share a batch.
+    With `gather`, this is a collective: every rank must call it. Without `gather`, the rank decides
+    alone and changes no cache file. `may_regroup` states that the result does not depend on which
+    samples share a batch.
 
     Raises:
         CannotSplitError: If the batches might be worse than those of one process.
@@ -78,12 +80,14 @@ def split_pipeline(
 
 
 class _Splitter:
-    """Walks a chain from its end, and tells each transformation which elements this rank needs.
+    """Walks a pipeline from its end, and tells each transformation which elements this rank needs.
 
-    In `files.interleave(read).shuffle(n).batch(8).map(f)` on two ranks, `map` and `batch` ask for 4
-    of every 8 samples. `shuffle` marks that selection as free, so the reader may answer it with
-    half of the files. Where a transformation cannot pass a selection on, `select` applies it to
-    that transformation's output, and every rank computes all that precedes it.
+    Take `files.interleave(read).shuffle(n).batch(8).map(f)` on two ranks. `map` and `batch` ask for
+    4 of every 8 samples. `shuffle` marks that selection as free, which means that any half of the
+    samples will do. So the reader may read half of the files.
+
+    Where a transformation cannot pass a selection on to its input, `select` applies the selection
+    to its output. Every rank then computes that transformation, and all before it, in full.
     """
 
     def __init__(
@@ -100,14 +104,14 @@ class _Splitter:
         self._is_regrouped = self._batching is not None or nodes.makes_buckets(self._batch)
         self._shuffles_samples = self._is_regrouped and nodes.is_shuffled(self._batch.inputs[0])
         self._repeat = nodes.final_repeat(chain)
-        # Otherwise each rank makes whole batches, and `BatchStream` divides them.
+        # If a rank cannot make its shards, it makes whole batches, and `BatchStream` divides them.
         self._makes_shards = self._can_make_shards()
         if not (self._makes_shards or self._repeat in self._of_batches):
             self._repeat = None  # a whole batch may span two passes
         self._has_free_samples = may_regroup and self._makes_shards and self._keeps_batches()
 
     def _keeps_batches(self) -> bool:
-        """Returns whether each sample reaches the model as if it were alone in its batch."""
+        """Returns whether samples stay independent of their batch, unlike with padding or MixUp."""
         maps = [node.dataset for node in self._of_batches if node.kind == "map"]
         is_padded = self._batching is not None and self._batching.padding
         return not is_padded and not any(map(is_per_shard, maps))
@@ -124,7 +128,7 @@ class _Splitter:
             caches.reconcile(part.cache_files, source, self._gather)
 
         def facts() -> Facts:
-            # Each is 0 while the cache holds this job's data.
+            # Each difference is 0 as long as that cache holds this job's data.
             cached = [caches.source_of(file, source) - source for file in part.cache_files]
             return {**constants, "records": checksum_of_files(), "caches": cached}
 
@@ -177,9 +181,10 @@ class _Splitter:
         return True
 
     def _split(self, node: Node, selection: Selection) -> Part:
-        """Builds a share once, so that the next `fit` continues its caches and shuffles."""
+        """Returns a node's share, memoized so that the next `fit` reuses caches and shuffles."""
         parts = DatasetInfo(node.dataset).shares
-        # What one rank has built alone must not spare it a collective.
+        # A share built without `gather` has its own key: reusing it would make this rank skip a
+        # collective.
         has_repeat = any(one is self._repeat for one in node.walk())
         key = self._key(node, selection), self._gather is None, has_repeat
         if key not in parts:
@@ -214,7 +219,8 @@ class _Splitter:
         if split is Split.ONE_TO_ONE or nodes.undoes_batch(node):
             return self._reapply(node, selection)
 
-        # The others move or drop elements, so a later `take` or `skip` stops the selection here.
+        # The remaining kinds move or drop elements, so positions from a later `take` or `skip`
+        # cannot pass through them.
         if selection.is_positional:
             return select(node, selection)
         if self._repeats_together(node) and node in self._of_batches:
@@ -241,8 +247,9 @@ class _Splitter:
         of_input = selection
         if node.kind == "filter":
             safety.check_filter(node)
-            # It may drop any number of records, so no count of them shows that a buffer is filled.
-            # With equal turns, the filters for training and validation also share their caches.
+            # A filter may drop any number of records, so no record count proves that a later
+            # shuffle buffer fills. Equal turns let the filters for training and validation share
+            # the caches before them.
             of_input = dataclasses.replace(
                 selection, runs=(1,) * len(selection.runs), shuffles=True
             )
@@ -276,7 +283,7 @@ class _Splitter:
         )
 
     def _cache(self, node: Node, selection: Selection, upstream: Part) -> Part:
-        """Caches a share apart from the user's cache, which must hold all elements."""
+        """Gives a share a separate cache, since the user's cache must hold all elements."""
         file = requested_file(node.dataset)
         if file:
             # Another layout or selection gives a rank other elements, and so another file.
@@ -291,11 +298,12 @@ class _Splitter:
         node = self._batch
         if batching.size is None and (selection.is_positional or not self._makes_shards):
             raise CannotSplitError(Unsplit.RAMPED_BATCHES)
-        if batching.size is None and not self._shuffles_samples:  # the turns would change with it
+        # Without a shuffle, the ranks' turns would have to change with the batch size.
+        if batching.size is None and not self._shuffles_samples:
             raise CannotSplitError(Unsplit.MAP_BEFORE_POSITION, node.kind)
         size = batching.size or DatasetInfo(node.dataset).ramp.first
         runs = sizes_by_rank(size, self._world) if self._makes_shards else [size] * self._world.size
-        # A shuffle of batches leaves their members together, so it frees no sample.
+        # A shuffle of batches keeps each batch together, so it does not free the samples.
         of_samples = Selection(
             selection.index,
             tuple(runs),
@@ -310,7 +318,8 @@ class _Splitter:
         if self._makes_shards:
             return samples._replace(dataset=self._shards(batching, samples.dataset))
 
-        # Each rank would drop or wrap a last batch of its own, where one process has only one.
+        # Each rank would have a short last batch to drop or to fill from the next pass, while one
+        # process has only one.
         may_drop = batching.drops_remainder or self._filters_batches
         if samples.repeats or (may_drop and not samples.is_exact):
             raise CannotSplitError(Unsplit.SHORT_BATCHES)
@@ -328,7 +337,10 @@ class _Splitter:
         return batching.like_original(samples, local_size(batching.size))
 
     def _buckets(self, node: Node, selection: Selection) -> Part:
-        """Buckets separate neighbors anyway, so a shuffle of the files is enough."""
+        """Splits the samples before `bucket_by_sequence_length`, if the pipeline has any shuffle.
+
+        Bucketing separates neighboring samples anyway, so a shuffle of only the files is enough.
+        """
         if not any(other.kind == "shuffle" for other in node.walk()):
             return select(node, selection)
         if nodes.drops_remainder(node.dataset) or self._filters_batches:
@@ -384,7 +396,8 @@ def _joined(dataset: tf.data.Dataset, parts: list[Part]) -> Part:
 def _constant_facts(chain: Node, part: Part) -> Facts:
     facts = facts_of(chain.dataset)
     facts.pop("first numbers", None)  # steps compare floats, with a tolerance
-    # Within a rank's own share, the order may depend on its host.
+    # The number of cores can change the order of `interleave`, which matters only where ranks read
+    # the same elements.
     if not any(
         "cores" in facts_of(node.dataset) for node in part.shared if is_repeatable(node.dataset)
     ):

@@ -1,4 +1,9 @@
-"""Hashes a batch of a Python source, by which ranks check that an index means the same samples."""
+"""Checks that an index of a Python source means the same samples on all ranks.
+
+Ranks divide a `PyDataset` or `DataLoader` by index. If one rank lists or shuffles the samples
+differently, some are trained on twice and others never. So all ranks read one common batch, and
+compare its hash.
+"""
 
 import zlib
 from collections.abc import Callable
@@ -12,20 +17,23 @@ _MAX_EXTRA_READS = 0.05
 
 
 def is_cheap(num_probed: int, num_own: int) -> bool:
-    """Returns whether a probe in each pass adds little to what a rank reads anyway."""
+    """Returns whether probing in each pass adds little to the samples that a rank reads anyway."""
     return num_probed <= _MAX_EXTRA_READS * num_own
 
 
 class Probe:
-    """Reads a batch with the same seed on all ranks, and hashes the parts that this decides.
+    """Reads one batch with the same seed on all ranks, and hashes its reproducible arrays.
+
+    An array is reproducible if two reads with that seed give the same values.
 
     Args:
         owner: The dataset, whose generators are seeded.
         read: Reads the batch.
 
     Attributes:
-        first_checksum: The hash of all inputs and targets that two reads had in common.
-        tells_apart: Whether other samples would have given another hash.
+        first_checksum: The hash of the reproducible inputs and targets, as first read.
+        tells_apart: Whether a batch of other samples would have another hash. It would not if, for
+            example, only the labels are reproducible, and all are equal.
     """
 
     def __init__(self, owner: object, read: Callable[[], object]) -> None:
@@ -35,28 +43,31 @@ class Probe:
             adopt_drawn_generators(owner, read)
         (first, _), (second, _) = self._read_parts(), self._read_parts()
         pairs = enumerate(zip(first, second, strict=False))
-        # The others are augmented by a generator that is out of reach.
+        # An array that differs between the reads is augmented by a generator that tfdist cannot
+        # seed.
         self._compared = [index for index, (one, other) in pairs if _is_same(one, other)]
         is_all = len(self._compared) == len(first)
         self.tells_apart = is_all or any(_varies(first[index]) for index in self._compared)
         self.first_checksum = _checksum_of(first, self._compared)
 
     def is_unchanged(self) -> bool:
-        """Reads the batch again, and compares all that `first_checksum` covers."""
+        """Reads the batch again, and returns whether its hash still equals `first_checksum`."""
         parts, _ = self._read_parts()
         return _checksum_of(parts, self._compared) == self.first_checksum
 
     def checksum(self) -> int:
-        """Reads the batch again, and hashes its targets, or all if these are alike for its samples.
+        """Reads the batch again, and hashes its targets.
 
-        Inputs that were equal in a few reads may still be augmented rarely, or in later epochs.
+        Inputs are left out, since they may be augmented rarely or only in later epochs, even if the
+        first reads were equal. But if no reproducible target differs between the samples, all
+        reproducible arrays are hashed.
         """
         parts, num_inputs = self._read_parts()
         targets = [i for i in self._compared if num_inputs <= i < len(parts) and _varies(parts[i])]
         return _checksum_of(parts, targets or self._compared)
 
     def _read_parts(self) -> tuple[list[np.ndarray], int]:
-        """Returns the inputs followed by the targets, and how many are inputs."""
+        """Returns the input arrays followed by the target arrays, and the number of inputs."""
         with seeded(self._owner):
             batch = self._read()
         if not isinstance(batch, tuple | list):
@@ -86,7 +97,7 @@ def _varies(array: np.ndarray) -> bool:
 
 def _summarize(array: np.ndarray) -> str:
     """Describes an array's values and their order, with a tolerance for how hosts round."""
-    # The sums of one-hot labels would often be equal by chance.
+    # Hash one-hot labels exactly, since their sums would often be equal by chance.
     if array.dtype.kind == "f" and (array.ndim > 2 or not np.isin(array, (0, 1)).all()):
         weights = np.resize(np.arange(1, 252, dtype=np.float32), array.shape)
         return f"{np.nansum(np.abs(array) * weights, dtype=np.float64):.3e}"

@@ -22,9 +22,11 @@ _NUM_INSPECTED = 2  # batches, from which Keras infers shapes
 
 
 class OwnBatches:
-    """The batches that this rank reads, and batches of no samples in place of the others.
+    """A view of a `PyDataset` in which the batches of other ranks are empty.
 
-    Keras thus sees the dataset's own length, and shuffles, resumes and runs workers as usual.
+    Rank r of n reads the batches r, r + n, and so on. Keras still sees the dataset's full length,
+    so it shuffles, resumes and runs workers as usual.
+
     Creating it is a collective: every rank must do so.
 
     Raises:
@@ -41,8 +43,9 @@ class OwnBatches:
             raise CannotSplitError(Unsplit.ONE_BATCH)
         if length is None and _has_hooks(dataset):  # its one pass is compared only at the start
             raise CannotSplitError(Unsplit.ENDLESS_WITH_HOOKS)
-        # Not the first: a dataset that shuffles when that is read would give it the same samples.
-        # Nor a lambda, since worker processes unpickle this object on Python 3.14.
+        # Probe batch 1: a dataset that reshuffles when batch 0 is read would give batch 0 the same
+        # samples each time. Use no lambda, since worker processes unpickle this object on Python
+        # 3.14.
         self._probe = Probe(dataset, functools.partial(operator.getitem, dataset, 1))
         with seeded(dataset, self._seed):
             self._empty = [
@@ -69,13 +72,14 @@ class OwnBatches:
         return self._empty[index % _NUM_INSPECTED]
 
     def run_hook(self, hook: Callable[[], None], *, begins_pass: bool) -> None:
-        """Runs a hook that may shuffle the samples, which all ranks must do alike."""
+        """Runs an epoch hook with the same seed on all ranks, since it may shuffle the samples."""
         self._num_hooks += 1
         with seeded(self._dataset, self._seed, self._num_hooks):
             hook()
         if not begins_pass:
             return
-        # A generator that is out of reach would give some samples to two ranks, and some to none.
+        # Probe again: a shuffle that tfdist cannot seed would give some samples to two ranks, and
+        # some to none.
         length = self._facts["elements"] = count_batches(self._dataset)
         if length:  # also without hooks, since a callback may shuffle
             self._facts["samples"] = self._probe.checksum()

@@ -1,4 +1,8 @@
-"""Finds where a rank's share continues in a resumed run, without decoding what precedes it."""
+"""Skips the samples that a resumed run has already trained on, under `shard_input`.
+
+Decoding those samples only to drop them can take most of an epoch. Instead, ranks count their
+samples, compute where each share continues, and drop the earlier samples before the maps run.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,10 @@ _COUNTED_AT_ONCE = 4096
 
 
 class SkippableShare(NamedTuple):
-    """One pass over a rank's shards, with a filter that drops samples before their maps.
+    """One pass over a rank's shards, with a filter that drops samples before they are mapped.
 
     Attributes:
-        samples: What that filter gets.
+        samples: The unmapped samples, which are the input of that filter.
     """
 
     dataset: tf.data.Dataset
@@ -42,7 +46,11 @@ class SkippableShare(NamedTuple):
 
 
 def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> SkippableShare | None:
-    """Rebuilds a share; returns None if skipping a map could change what follows."""
+    """Rebuilds a share with a filter for skipping; returns None if that is not safe.
+
+    It is not safe if skipping the maps could change later samples, as with Python code, seeded
+    random numbers or a cache. It also needs a share whose elements are shards, not whole batches.
+    """
     is_stateful = calls_python(original) or any(map(has_reproducible_draws, sources(original)))
     is_cached = any(kind_of(source) == "cache" for source in sources(original))
     if share.layout.batch_size is None or is_stateful or is_cached:
@@ -58,7 +66,7 @@ def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> Skipp
     samples = unmapped(rank, plan_samples(node))
     if has_state(samples.dataset):  # the number of samples may differ between passes
         return None
-    # They are counted without shuffles, so none may decide which samples a pass has.
+    # Samples are counted with shuffles removed, so no shuffle may decide which samples a pass has.
     is_counted = int(samples.dataset.cardinality()) < 0
     if is_counted and any(map(_selects_after_shuffle, sources(samples.dataset))):
         return None
@@ -79,14 +87,17 @@ def _selects_after_shuffle(dataset: tf.data.Dataset) -> bool:
 def skip_undecoded(
     share: SkippableShare, layout: InputLayout, size: int, steps: int, world: World, peers: Peers
 ) -> tuple[int, int]:
-    """Drops the whole shards of up to some steps. This is a collective: every rank must call it.
+    """Skips up to `steps` steps without decoding. This is a collective: every rank must call it.
+
+    The filter drops only whole shards. Moving the bounds of later shards would change which samples
+    the ranks send each other.
 
     Returns:
-        The number of steps, and that of the samples which they took from the first shard that is
-        left. Shards keep their bounds, since these decide which samples ranks send each other.
+        The number of steps skipped, and how many samples of the first remaining shard belong to
+        those steps. The caller must drop these samples, and skip the other steps by reading.
     """
     sizes = sizes_by_rank(size, world)
-    # Within the first pass, it is enough to know that all ranks have more.
+    # Count only as far as the checkpoint. A full count is needed only if some share ends before it.
     counts = peers.gather(_PURPOSE, _count(share.samples, steps * sizes[world.rank] + 1))
     if any(count <= steps * own for count, own in zip(counts, sizes, strict=True)):
         counts = peers.gather(_PURPOSE, _count(share.samples, -1))
@@ -106,7 +117,7 @@ def skip_undecoded(
 
 
 def _count(samples: tf.data.Dataset, limit: int) -> int:
-    """Counts the samples of a pass without changing their order; -1 is no limit."""
+    """Counts the samples of a pass up to `limit` (-1 for all), without advancing any shuffle."""
     length = int(samples.take(limit).cardinality())
     if length >= 0:
         return length

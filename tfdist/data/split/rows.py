@@ -26,7 +26,10 @@ class RowQueue:
         self._batches.append(batch)
 
     def peek(self, count: int) -> object:
-        """Returns the first samples; it copies nothing if they have entered as one batch."""
+        """Returns the first `count` samples as one batch, and leaves them in the queue.
+
+        Nothing is copied if exactly these samples were pushed as one batch.
+        """
         parts = [self._batches.popleft()]
         while sum(map(count_rows, parts)) < count:
             parts.append(self._batches.popleft())
@@ -76,7 +79,7 @@ def count_rows(batch: object) -> int:
 
 
 def shard_of(batch: object, index: int, num_shards: int) -> object:
-    """Does what `take_shard` does, without an operation for each step of its arithmetic."""
+    """Returns the same shard as `take_shard`, but faster for an eager batch."""
 
     def cut(part: object) -> object:
         start, end = shard_bounds(count_rows(part), index, num_shards)

@@ -18,15 +18,20 @@ _MAX_COPIED_BYTES = 32 * 2**20
 
 @dataclasses.dataclass(frozen=True)
 class Selection:
-    """The elements of a transformation that a rank takes: `runs[index]` in each round of turns.
+    """Describes which of a transformation's elements a rank takes.
+
+    Ranks take turns, and rank i takes `runs[i]` consecutive elements in its turn. With
+    `runs=(2, 1)` and `index=0`, this rank takes the elements 0, 1, 3, 4, 6, 7 and so on.
 
     Attributes:
-        is_free: Whether their order may change, because they are shuffled later.
+        is_free: Whether any other share of this size will do, as when a shuffle follows.
         mixes: Whether a rank's elements must be as well mixed as those of one process.
         shuffles: Whether ranks take their turns in a random order.
         buffered: How many elements the later shuffles hold at a time; it may be infinite.
-        is_positional: Whether the positions `start` to `stop` matter, even if they are shuffled.
-        is_streamed: Whether they are paired with elements of a source that has no index.
+        is_positional: Whether only the positions `start` to `stop` are wanted, as before `take` or
+            `skip`. Positions then matter even if the elements are shuffled.
+        is_streamed: Whether the elements are zipped with a dataset that has no random access. They
+            must then be selected by `take_turns`, as that dataset's elements are.
         may_fail: Whether `ignore_errors` follows.
     """
 
@@ -47,7 +52,7 @@ class Selection:
         return dataclasses.replace(self, is_positional=True, start=self.start + count, stop=stop)
 
     def within(self, length: int) -> Selection:
-        """Limits the positions to a length, which is negative if unknown."""
+        """Limits the selection to the first `length` positions; a negative length is no limit."""
         limits = [limit for limit in (self.stop, length) if limit is not None and limit >= 0]
         return dataclasses.replace(self, is_positional=True, stop=min(limits, default=None))
 
@@ -59,9 +64,9 @@ class Selection:
 def take_turns(
     dataset: tf.data.Dataset, selection: Selection, offset: tf.Tensor | None = None
 ) -> tf.data.Dataset:
-    """Keeps a rank's elements of a sequence that all ranks read; `offset` shifts the turns.
+    """Keeps this rank's elements of a dataset that all ranks read; `offset` shifts the turns.
 
-    Unlike `Dataset.shard`, it does not lose count if an element fails.
+    Unlike `Dataset.shard`, it does not lose count if reading an element fails.
     """
     if len(selection.runs) == 1:
         return dataset
@@ -75,7 +80,7 @@ def take_turns(
 
 
 def gather(node: Node, indices: np.ndarray) -> tf.data.Dataset:
-    """Returns some elements of a `range` or of `from_tensor_slices`."""
+    """Returns the elements at `indices` of a `range` or `from_tensor_slices` dataset."""
     source = node.dataset
     if node.kind == "range":
         numbers = int(source._start) + int(source._step) * indices

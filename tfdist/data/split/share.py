@@ -1,4 +1,4 @@
-"""What a source gives one rank."""
+"""The types that describe a rank's share of an input, whichever kind of source it comes from."""
 
 import dataclasses
 from collections.abc import Callable, Mapping
@@ -11,11 +11,11 @@ from tfdist.data.batches import local_batch_size, Padding
 from tfdist.data.causes import Cause, Reason
 
 Facts = Mapping[str, object]
-"""What a split assumes to be equal on all ranks, by the keys of `diagnosis`."""
+"""Values that must be equal on all ranks for a split to be right, keyed as in `diagnosis`."""
 
 
 class CannotSplitError(Exception):
-    """Makes an input fall back to the default."""
+    """Raised if an input cannot be split, which makes it fall back to default sharding."""
 
     def __init__(self, cause: Cause, detail: str = "") -> None:
         self.reason = Reason(cause, detail)
@@ -27,20 +27,22 @@ class InputLayout:
     """How the elements that ranks read become global batches.
 
     Attributes:
-        batch_size: Returns the global batch size of the pass that begins, if elements are shards.
-            None if they are whole batches.
+        batch_size: A function that returns the global batch size of the pass that is beginning, if
+            the elements are shards. None if the elements are whole batches.
         drops_remainder: Whether the short batch at the end of a pass is left out.
         padding: How shards are padded to one length.
-        repeats: What the pipeline repeats, in passes that all ranks begin together. With "samples",
-            a batch may span two passes.
-        num_passes: How often it repeats; -1 for ever.
-        mixes_passes: Whether it has another `repeat`, whose passes each rank begins by itself.
+        repeats: What the pipeline repeats, in passes that all ranks begin together; empty if
+            nothing. With "samples", `repeat` precedes `batch`, so a batch may span two passes.
+        num_passes: The count of that `repeat`; -1 if it is endless.
+        mixes_passes: Whether the pipeline has another `repeat`, whose passes ranks may begin at
+            different steps.
         keeps_length: Whether there are as many batches as in one process.
-        keeps_order: Whether they are one process's batches, in its order.
-        is_shuffled: Whether samples are shuffled before they are batched, so that it cannot
-            matter which share a batch.
-        facts: Returns all that decides the shares of the pass that has begun. Ranks compare a hash
-            of it in the barrier of each step, and exchange the rest only to explain a difference.
+        keeps_order: Whether the batches, and their order, are the same as in one process.
+        is_shuffled: Whether samples are shuffled before they are batched, so that it cannot matter
+            which samples share a batch.
+        facts: A function that returns the values that decide the shares of the current pass. Ranks
+            compare their hash in the barrier of each step, and exchange the values only to explain
+            a difference.
     """
 
     batch_size: Callable[[], int] | None = None
@@ -57,7 +59,7 @@ class InputLayout:
 
 @dataclasses.dataclass(frozen=True)
 class Share:
-    """One pass over a rank's own elements."""
+    """A dataset of one pass over a rank's elements, and how those elements form global batches."""
 
     dataset: tf.data.Dataset
     layout: InputLayout

@@ -1,4 +1,8 @@
-"""Splits the input of a Keras method at its source, unless that method needs its order."""
+"""The entry point of `shard_input`: splits the input of `fit` or `evaluate` at its source.
+
+A split may change the order of the samples. This module also refuses a split where the running
+method depends on that order, as when `evaluate(steps=10)` reads only the first batches.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,10 @@ _log = logging.getLogger(__name__)
 
 
 def check_reads_all(call: Call, num_batches: int | None) -> None:
-    """Raises `CannotSplitError` if the order decides which samples a Keras method sees."""
+    """Raises `CannotSplitError` if a Keras method's number of steps may not cover one whole pass.
+
+    The order would then decide which samples the method sees.
+    """
     if call.method == "evaluate":
         name = "steps"
     else:
@@ -52,7 +59,7 @@ def check_reads_all(call: Call, num_batches: int | None) -> None:
 
 
 def check_order(call: Call, *, keeps_order: bool) -> None:
-    """Raises `CannotSplitError` if a model needs the order of batches that a split would change."""
+    """Raises `CannotSplitError` if the model is stateful and the split changes the batch order."""
     layers = call.model._flatten_layers()
     if not keeps_order and any(getattr(layer, "stateful", False) is True for layer in layers):
         raise CannotSplitError(Unsplit.STATEFUL_MODEL)
@@ -63,7 +70,8 @@ def split_dataset(
 ) -> SplitDataset:
     """Returns the distributed dataset under `shard_input`.
 
-    `python_layout` says how a Python source was split, if Keras has made the dataset of one.
+    If Keras has made `dataset` from a Python source, that source is split already, and
+    `python_layout` says how. Otherwise `python_layout` is None.
 
     Raises:
         CannotSplitError: If the batches might be worse than those of one process.
@@ -110,7 +118,7 @@ def _has_one_shape(dataset: tf.data.Dataset) -> bool:
 
 
 def _checked(share: Share, dataset: tf.data.Dataset, call: Call) -> Share:
-    """Raises `CannotSplitError` if a Keras method needs an order that a share does not keep."""
+    """Returns the share; raises `CannotSplitError` if the Keras method needs the original order."""
     layout = share.layout
     check_order(call, keeps_order=layout.keeps_order)
     if layout.keeps_order:
@@ -136,7 +144,7 @@ def _report_shared_files(share: Share, dataset: tf.data.Dataset, inputs: InputTr
 
 
 def input_seeds(dataset: object, call: Call | None) -> contextlib.AbstractContextManager[None]:
-    """Returns the context for an epoch's steps, in which Python code augments by rank.
+    """Returns a context for an epoch's steps, which seeds Python augmentation differently by rank.
 
     This is a collective: every rank must enter it.
     """
@@ -148,12 +156,12 @@ def input_seeds(dataset: object, call: Call | None) -> contextlib.AbstractContex
     group = group_of(dataset._strategy)
     if call.method == "fit":
         return seeded_by_rank(x, group)
-    # A callback may evaluate within an epoch, whose generators must then continue.
+    # `seeded` restores the generators, since a callback may evaluate in the middle of an epoch.
     return seeded(x, common_seed(group), group.rank)
 
 
 def _augments_by_rank(dataset: RankDataset, call: Call) -> bool:
-    """Returns whether ranks call Python for their own samples, and may each draw other numbers."""
+    """Returns whether Python code sees only a rank's own samples, and may be seeded by rank."""
     source = dataset._source
     if isinstance(dataset, SplitDataset):
         return calls_python(source.common_dataset)
@@ -164,5 +172,6 @@ def _augments_by_rank(dataset: RankDataset, call: Call) -> bool:
     own = [part.node.dataset for part in source.plan.walk() if part.scope == "local"]
     if not any("PyFunc" in op.type for part in own for op in operations(part)):
         return False
-    # What all ranks run may shuffle with the same generators.
+    # Stateful Python code that all ranks run may shuffle with these generators, so they must stay
+    # equal.
     return not calls_stateful_python(source.common_dataset)

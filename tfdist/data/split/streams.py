@@ -1,8 +1,9 @@
 """Turns the elements that ranks have read into the shards of global batches.
 
-Ranks must agree on whether each has enough for the next step. So a rank reads one step ahead, and
-the barrier of the current step carries the answer. Only where that is no, or no barrier has run, do
-ranks exchange messages here; the batches are the same either way.
+Shares may differ in length, so before each step the ranks must agree on whether all have enough
+samples. To save a message, a rank reads one step ahead, and the barrier of the current step carries
+its answer. Ranks exchange messages here only if some rank has too few samples, or if no barrier has
+run. The batches are the same either way.
 """
 
 import hashlib
@@ -42,7 +43,10 @@ class Shards(NamedTuple):
 
 
 class Passes:
-    """Reads pairs of an index and an element; the index returns to 0 when a pass begins."""
+    """Reads a repeating dataset one pass at a time.
+
+    The iterator yields pairs of an index and an element. An index of 0 marks the start of a pass.
+    """
 
     def __init__(self, iterator: Iterator[tuple[tf.Tensor, object]]) -> None:
         self._iterator = iterator
@@ -52,7 +56,7 @@ class Passes:
         self.number = 0
 
     def read(self) -> object:
-        """Returns the next element of this pass, or None."""
+        """Returns the next element of the current pass; None once that pass has ended."""
         if self.has_ended:
             return None
         if self._first_of_next is not None:
@@ -72,12 +76,12 @@ class Passes:
 
 
 class Stream:
-    """The shards of one iterator. Each step of it is a collective: every rank must take it.
+    """Yields the shards for one iterator. Each step is a collective: every rank must take it.
 
     Args:
         passes: This rank's elements.
         spec: The spec of a shard.
-        name: Tells this iterator from the others of the job.
+        name: A number that distinguishes this iterator from the job's other iterators.
 
     Attributes:
         upcoming: The shards that the next step is likely to get, for prefetching.
@@ -102,7 +106,10 @@ class Stream:
         self.upcoming: Shards | None = None
 
     def _announce(self, signature: int) -> None:
-        """Has the next barrier compare what ranks have read ahead; 0 means too little."""
+        """Has the next barrier compare the ranks' signatures of what they have read ahead.
+
+        A signature of 0 means that this rank has too little for the next step.
+        """
         # With the name in the hash, an agreement on another iterator's batch does not count.
         self._announced = signature and _hash((self._name, signature))
         self._peers.next_batch = self._announced
@@ -124,7 +131,7 @@ class Stream:
 
 
 class SampleStream(Stream):
-    """Elements are shards. A rank whose data has ended gets samples from the others.
+    """A stream whose elements are shards. A rank that runs out gets samples from the others.
 
     ```
     batches of 4   rank 0 reads a b c d e f g   steps on   a b | c d | g
@@ -140,8 +147,8 @@ class SampleStream(Stream):
         Args:
             size: The global batch size.
             num_steps: How many steps there are; negative if that is unknown.
-            num_skipped: Those whose samples were dropped before they were decoded.
-            num_taken: The samples of the first element that belong to these steps.
+            num_skipped: How many steps a resumed run has already skipped.
+            num_taken: How many samples of the first element belong to the skipped steps.
         """
         queue = RowQueue(self._layout.padding)
         if num_taken:
@@ -163,7 +170,8 @@ class SampleStream(Stream):
             if shards is None:
                 return
 
-            # Keras stops at the last step, but a cache is kept only if it was read to its end.
+            # Read on at the last step: Keras stops there, but a cache is kept only if it was read
+            # to its end.
             self._fill(queue, size if step == num_steps else local_size)
             self.upcoming = None
             if len(queue) >= local_size > 0:
@@ -187,19 +195,23 @@ class SampleStream(Stream):
             if total == size or (total and is_kept):
                 return self._split_locally(self._redistribute(queue, available, total), total)
 
-            # The pass has ended. Only with `repeat` before `batch` does its rest join the next one.
+            # The pass has ended. Its remaining samples join the next pass only if `repeat` precedes
+            # `batch`.
             if layout.repeats != "samples":
                 queue.clear()
                 total = 0
             if not layout.repeats or total == total_before:  # a pass that adds nothing is empty
                 return None
-            if total:  # so that all of them precede the samples of the next pass
+            if total:  # so that all remaining samples precede those of the next pass
                 queue.push(self._redistribute(queue, available, total))
             total_before = total
             self._passes.begin_next()
 
     def _collect(self, queue: RowQueue, size: int) -> list[int]:
-        """Reads until the ranks have a batch together, or have all ended; returns their counts."""
+        """Reads until the ranks together have `size` samples, or until all have ended their pass.
+
+        Returns the number of samples that each rank has queued.
+        """
         wanted = sizes_by_rank(size, self._world)[self._world.rank]
         while True:
             self._fill(queue, wanted)
@@ -213,10 +225,10 @@ class SampleStream(Stream):
             wanted = len(queue) + math.ceil(missing / num_reading)
 
     def _redistribute(self, queue: RowQueue, available: Sequence[int], total: int) -> object:
-        """Returns this rank's samples of a batch, with those that other ranks can spare."""
+        """Returns this rank's samples of a batch, after ranks have sent others their surplus."""
         rank = self._world.rank
         wanted = sizes_by_rank(total, self._world)
-        # An empty shard must have the shape of the others, which may not be static.
+        # An empty shard needs the shape of the others, which may not be static, so it is sent too.
         donor = next(other for other, count in enumerate(available) if count)
         empty = [other for other, count in enumerate(wanted) if count == available[other] == 0]
         transfers = [Transfer(donor, other, 0) for other in empty]
@@ -246,10 +258,11 @@ class SampleStream(Stream):
 
 
 class BatchStream(Stream):
-    """Elements are whole batches. Each rank reads one, and sends the others their shards.
+    """A stream whose elements are whole batches.
 
-    If batches may be mixed and have one shape, nothing is sent: each rank takes the shards of
-    several steps from its own batch.
+    Each rank reads one batch, and sends the other ranks their shards of it. If batches may be mixed
+    and all have the same shape, nothing is sent: each rank cuts its own batch into its shards for
+    several steps.
 
     ```
     rank 0 reads a b c d   steps on   a b | w x    or, mixed,   a b | c d
