@@ -1,6 +1,7 @@
 """Distributed `tf.data` datasets and iterators.
 
-`dataset` and `iterator` pass the shards of a batch source to the replicas. `global_input` is the
-default source, for which `sharded_map` rebuilds the user's pipeline, and `per_rank` has the others.
-`fast_forward` restores the order of the data when a run resumes.
+`dataset` and `iterator` pass the shards of a `BatchSource` to the replicas. The default source is
+in `global_input`, and `sharded_map` rebuilds the user's pipeline for it. `per_rank` has the sources
+for data that differs between ranks. `fast_forward` restores the order of the data when a run
+resumes.
 """

@@ -1,4 +1,8 @@
-"""Gathers only this rank's rows of the arrays that are passed to a Keras method."""
+"""Gathers only this rank's rows of the arrays that are passed to a Keras method.
+
+Keras turns arrays into a dataset that gathers each batch by its indices. Sharding the gathered
+batch would make every rank copy all of its rows, so the indices are sharded instead.
+"""
 
 import math
 
@@ -11,10 +15,10 @@ _SMALL_ROW_BYTES = 256
 
 
 def indices_and_arrays(dataset: tf.data.Dataset) -> tf.data.Dataset | None:
-    """Returns the input of the `map` by which Keras gathers batches from dense arrays.
+    """Returns the input of the `map` with which Keras gathers batches from dense arrays.
 
-    Its elements are the indices of a batch and the whole arrays. The result is None for any other
-    dataset, and where all rows are small.
+    Each element of that input is a pair: the indices of a batch, and the whole arrays. Returns None
+    if Keras has not made the dataset in this way, or if all rows are too small to be worth it.
     """
     while kind_of(dataset) in ("options", "prefetch"):
         (dataset,) = dataset._inputs()
@@ -37,7 +41,11 @@ def gather_rows(arrays: object, indices: tf.Tensor) -> object:
 
 
 def compared_rows(arrays: object, indices: tf.Tensor) -> object:
-    """Returns what ranks compare of a batch: small rows, such as labels, and the first sample."""
+    """Returns the rows of a batch that ranks compare.
+
+    Of an array with small rows, such as labels, these are all of the batch's rows. Of any other
+    array, it is only the batch's first row.
+    """
     return tf.nest.map_structure(
         lambda array: tf.gather(array, indices if _has_small_rows(array) else indices[:1]), arrays
     )

@@ -25,10 +25,11 @@ _State = TypeVar("_State")
 class RankDataset(input_lib.DistributedDataset):
     """A distributed dataset that reads the shards of this rank's replicas from a `BatchSource`.
 
-    It is read on the host, by a plain iterator. TensorFlow's multi-device iterator runs its own
-    threads, which on busy CPUs outlive it when Keras drops it before its end, as `evaluate` does:
-    seen as hangs and segmentation faults (2.21). The parent class is there only because Keras 3
-    checks the input of `fit` against its name.
+    It is read on the host, by a plain iterator. TensorFlow's multi-device iterator is avoided: on
+    busy CPUs, its threads outlive it if it is dropped before its end, as in `evaluate`. That causes
+    hangs and segmentation faults (TensorFlow 2.21).
+
+    The parent class is there only because Keras 3 checks the input of `fit` for that class's name.
 
     Attributes:
         is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
@@ -57,9 +58,10 @@ class RankDataset(input_lib.DistributedDataset):
         return type(self)(self._source.skip(count), self._strategy)
 
     def prepare_to_skip(self, steps: int = 0) -> bool:
-        """Lets new iterators skip without decoding, until one has; returns whether they can.
+        """Lets new iterators skip batches without decoding them; returns whether they can.
 
-        If so, they begin after `steps`.
+        If they can, new iterators begin after `steps` batches. That lasts until `skip` is called on
+        one of them.
         """
         with tf.device("CPU:0"):
             self._skippable = self._source.skippable()
@@ -87,7 +89,7 @@ class RankDataset(input_lib.DistributedDataset):
             inputs.split_facts = {}
         if source.common_dataset is not None:  # the rebuilt pipeline may not show its files
             check_files(source.common_dataset)
-        self._strategy.extended.group.forget_evenness()  # of a batch that no step has taken
+        self._strategy.extended.group.forget_evenness()  # left by a batch that no step took
         with tf.device("CPU:0"), distributed_passes():
             iterator = self._create_iterator()
         if tf.executing_eagerly():
@@ -148,7 +150,7 @@ class RankDatasetSpec(RankIteratorSpec):
 
 
 class _TracedInput(BatchSource):
-    """What is left of a source inside a `tf.function`: enough to iterate it."""
+    """A stand-in for a batch source inside a `tf.function`, which can only be iterated."""
 
     def __init__(self, dataset: tf.data.Dataset, elements: Elements, padding: Padding) -> None:
         self._dataset = dataset

@@ -34,7 +34,10 @@ def dense_reader(iterator: tf.data.Iterator) -> Callable[[], object]:
 
 
 def _packer(spec: object) -> _Pack | None:
-    """Returns a function that nests flat tensors; None unless `spec` has only tuples and dicts."""
+    """Returns a function that packs flat tensors into the structure of `spec`.
+
+    Returns None unless `spec` consists only of plain tuples, dicts and dense tensors.
+    """
     if type(spec) is tf.TensorSpec:
         return next
     if type(spec) is tuple:
@@ -42,7 +45,7 @@ def _packer(spec: object) -> _Pack | None:
         if len(items) == len(spec):
             return lambda tensors: tuple([pack(tensors) for pack in items])
     if type(spec) is dict:
-        # The tensors are in the order of the sorted keys, but the dict keeps its own.
+        # The tensors come in the order of the sorted keys; `spec |` restores the dict's order.
         values = {key: pack for key in sorted(spec) if (pack := _packer(spec[key]))}
         if len(values) == len(spec):
             return lambda tensors: spec | {key: pack(tensors) for key, pack in values.items()}

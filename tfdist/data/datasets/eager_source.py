@@ -1,4 +1,4 @@
-"""What the batch sources have in common whose shards come from a Python iterator."""
+"""Shared code for batch sources whose shards come from a Python iterator, not from tf.data."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tfdist.data.datasets.iterator import Position, RankIterator
 
 
 class CurrentIterator:
-    """A dataset over the iterator that was created last, for steps that read inside their graph.
+    """Wraps the newest Python iterator in a dataset, for steps that read input inside their graph.
 
-    Keras reads no other iterator.
+    One dataset serves all iterators, since Keras reads only the iterator that it created last.
     """
 
     def __init__(self, spec: object) -> None:
@@ -37,7 +37,10 @@ class CurrentIterator:
         self.dataset = dataset.with_options(options)
 
     def replace(self, elements: Iterator[object], pipeline: tf.data.Iterator) -> tf.data.Iterator:
-        """Returns an iterator over these elements, which are made from those of `pipeline`."""
+        """Makes `elements` the current iterator, and returns a tf.data iterator over it.
+
+        `pipeline` is the iterator over the user's data, from which `elements` reads.
+        """
         self._current[0] = weakref.proxy(elements)
         in_graph = iter(self.dataset)
         IteratorInfo(in_graph).counts_before = IteratorInfo.counts_before.get(pipeline, {})
@@ -45,9 +48,10 @@ class CurrentIterator:
 
 
 class EagerIterator(RankIterator):
-    """Reads eagerly without the copies that a generator's dataset makes.
+    """A `RankIterator` that, in eager mode, reads its Python iterator directly.
 
-    The first of `sources` yields the elements. The others are destroyed together with it.
+    That avoids the copies that `Dataset.from_generator` makes. `sources[0]` is the Python iterator.
+    The other `sources` are only kept alive, and destroyed together with it.
     """
 
     def __init__(

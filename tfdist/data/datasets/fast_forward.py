@@ -1,4 +1,9 @@
-"""Fast-forwards the data of a `fit` over epochs that a resumed run or a joining worker missed."""
+"""Restores the order of the data for a resumed run or a joining worker.
+
+A shuffle's order in an epoch depends on how many iterators were created over it before. So to get
+the order of epoch 5, this module creates the iterators that Keras would have created in the epochs
+before. It reads them only where reading also changes the order.
+"""
 
 import itertools
 import logging
@@ -21,19 +26,18 @@ _ORDERING = ("Shuffle", "Repeat", "Cache", "Take")
 
 
 def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
-    """Replays what Keras did to the training and validation data before `epoch`.
+    """Replays Keras's passes over the training and validation data in the epochs before `epoch`.
 
-    It keeps Keras's order, since the two may share a shuffle.
-
-    `iterators` is the number that it had created over the training `data`. An epoch reads only the
-    first that it creates.
+    Training and validation passes are replayed in Keras's order, since the two datasets may share a
+    shuffle. `iterators` is the number of iterators that Keras had created over the training `data`
+    by then. Of those that Keras creates in one epoch, it reads only the first.
     """
     if not isinstance(data, RankDataset):
         return
     arguments = call.arguments
     validation = validation_data(data, call)
     if interleaves(data, validation, call):
-        # The training iterator is older than some validations; see `ShuffleState`.
+        # Validations ran while a training iterator was open; `ShuffleState` replays that case.
         validation = None
     first_epoch = arguments.get("initial_epoch") or 0
     steps = arguments.get("steps_per_epoch")
@@ -68,7 +72,10 @@ def _varies_by_pass(dataset: tf.data.Dataset) -> bool:
 
 
 def interleaves(data: RankDataset, validation: RankDataset | None, call: Call) -> bool:
-    """Returns whether validation uses a shuffle of the training data during a training pass."""
+    """Returns whether validation advances a shuffle in the middle of a training pass.
+
+    That happens if both datasets share the shuffle, and `steps_per_epoch` is set.
+    """
     if validation is None:
         return False
     shared_shuffles = set(shuffles_of(validation._source.undecoded)) & set(
@@ -110,7 +117,7 @@ def _replay_pass(data: RankDataset, steps: int | None) -> None:
 
 
 def must_read(dataset: tf.data.Dataset, *, is_first: bool) -> bool:
-    """Returns whether only reading a pass changes the order as that pass did.
+    """Returns whether replaying a pass requires reading it, and not only creating its iterator.
 
     ```
     shuffle -> cache                    keeps the order of the first pass, so that one is read
@@ -134,7 +141,10 @@ def replay_pass(
     *,
     reads: bool,
 ) -> None:
-    """Changes the order as reading up to `limit` elements does."""
+    """Advances a dataset's shuffles as a pass of up to `limit` elements would.
+
+    Without `reads`, it only creates iterators; see `must_read`.
+    """
     with tf.device("CPU:0"), distributed_passes():
         if not reads:
             iterate(dataset)

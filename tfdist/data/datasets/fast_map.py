@@ -1,9 +1,10 @@
-"""`map` and `scan` for our own functions, with iterators that start in a fraction of the time.
+"""Versions of `map` and `scan` for tfdist's own functions, whose iterators start much faster.
 
 TensorFlow optimizes the functions of a dataset whenever an iterator is created, which Keras 3 does
-twice an epoch. That costs about 0.2 ms per op, most of the start-up time of the functions that
-shard batches. It skips functions that are marked as keeping integers on their device; on the host,
-where datasets are read, that attribute changes nothing else.
+twice an epoch. That costs about 0.2 ms per op, and is most of the start-up time of the functions
+that shard batches. TensorFlow does not optimize a function with the attribute
+`experimental_ints_on_device`, so these functions set it. On the host, where datasets are read, the
+attribute has no other effect.
 """
 
 import inspect
@@ -27,10 +28,10 @@ _traced: dict[Hashable, tuple[Any, Any]] = {}
 def fast_map(
     dataset: tf.data.Dataset, function: Callable[..., object], *key: Hashable
 ) -> tf.data.Dataset:
-    """Maps sequentially, passing each element as one argument.
+    """Maps a function sequentially, and passes it each element as one argument.
 
-    `key` is all that the function depends on besides the element spec; it is traced once per key,
-    or every time without one.
+    `key` must hold everything that the function depends on, besides the element spec. The function
+    is traced once per key, or on every call if there is no key.
     """
     traced, spec = _trace(function, (dataset.element_spec,), key)
     variant = tf.raw_ops.MapDataset(**_IN_CALLING_THREAD, **_arguments(dataset, traced, spec))

@@ -40,13 +40,13 @@ READ_AHEAD_STEPS = 2
 
 @dataclasses.dataclass(eq=False)
 class GlobalInput(BatchSource):
-    """This rank's shards of each global batch.
+    """The default batch source: this rank's shards of each global batch.
+
+    Every rank iterates over the whole dataset, so all ranks must read the same samples in the same
+    order. In return, each sees every batch and the end of the data. Where `plan_sharding` allows
+    it, a rank decodes and augments only its own samples, which is the costly part.
 
     A shard is empty where a batch has fewer samples than there are replicas.
-
-    Every rank iterates over the whole dataset, so all must read the same samples in the same order,
-    and all see each batch and the end. The costly part, decoding and augmentation, is done for the
-    rank's own samples where `plan_sharding` allows it.
 
     ```
     2 ranks with 2 replicas each, a batch of 8 samples
@@ -57,11 +57,12 @@ class GlobalInput(BatchSource):
 
     common_dataset: tf.data.Dataset = dataclasses.field()  # required, unlike in the base class
     world: World
-    # What is prefetched from a generator is lost with the iterator, and ranks differ in how much.
+    # False for a generator: prefetched batches are lost with the iterator, and ranks would lose
+    # different numbers of them.
     reads_ahead: bool = True
     shards_maps: bool = True  # whether each rank maps only its own samples
     check: InputCheck = "auto"
-    # Whether the step shards the batches instead, since the ranks may change.
+    # Whether to yield whole batches, which the step shards itself, as in an elastic job.
     is_whole: bool = False
     global_randomness: bool = False
     is_undivided: bool = False  # see `undivided`
@@ -81,7 +82,7 @@ class GlobalInput(BatchSource):
         return self.world.size > 1 or self.is_undivided
 
     def undivided(self) -> GlobalInput:
-        """Returns a source whose one shard is the whole batch, and which ranks still compare."""
+        """Returns a source that yields each batch unsharded, and still has ranks compare it."""
         return dataclasses.replace(
             self, world=self.world.alone, shards_maps=False, is_undivided=True
         )
@@ -95,7 +96,7 @@ class GlobalInput(BatchSource):
 
     @functools.cached_property
     def plan(self) -> ShardingPlan:
-        """What is applied to all samples, and what to this rank's own."""
+        """Which transformations run on all samples, and which only on this rank's samples."""
         dataset = self.common_dataset
         if not self.shards_maps:
             return ShardingPlan(Node("as written", dataset=dataset), "global")
@@ -144,7 +145,8 @@ class GlobalInput(BatchSource):
     def skippable(self) -> Skippable | None:
         if self.is_whole or not self.shards_maps:
             return None
-        # A rank that is alone keeps the random numbers of its maps.
+        # A single rank must draw the same random numbers as plain Keras, so its random maps also
+        # run on the skipped batches.
         plan = self.plan if self._is_compared else plan_sharding(read_chain(self.common_dataset))
         if not can_skip(plan):
             return None
@@ -161,8 +163,9 @@ class GlobalInput(BatchSource):
     def coverage(self) -> Coverage:
         """The parts of a batch that ranks compare.
 
-        TensorFlow's random operations may augment differently on each rank, if they run in
-        parallel. That is harmless, so only labels are compared then. Python code may do anything.
+        Random TensorFlow operations that run in parallel may augment differently on each rank. That
+        is harmless, so only labels are compared if all ranks run such operations. Stateful Python
+        code may also change the samples themselves, so it keeps the normal comparison.
         """
         if self.check == "every":
             return "all"
@@ -171,9 +174,10 @@ class GlobalInput(BatchSource):
 
     @property
     def origin(self) -> int:
-        """The initial fingerprint.
+        """The value from which the running fingerprint starts.
 
-        It covers what functions look up and, where only labels are compared, all facts.
+        It covers the tables in which the pipeline's functions look up integers. Where only labels
+        are compared, it also covers the other `facts_of` the dataset, such as its file names.
         """
         if self.coverage != "labels":
             return lookups_of(self.common_dataset)

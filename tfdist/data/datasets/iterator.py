@@ -63,14 +63,14 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
         return self._reader.iterator
 
     def close(self) -> None:
-        """Ends the threads of the input pipeline and frees its buffers, without waiting for that.
+        """Ends the input pipeline's threads and frees its buffers, in the background.
 
         The iterator cannot be read afterwards.
         """
         destroy_in_background(self._reader.close)
 
     def close_when_collected(self) -> None:
-        """Has the iterator closed once it is garbage collected, so that no step waits for that."""
+        """Closes the iterator in the background once it is garbage collected, so no step waits."""
         destroy_when_collected(self, self._reader.close)
 
     def read_ahead(self) -> None:
@@ -98,7 +98,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             raise StopIteration from None
 
     def expect(self, num_batches: int | None) -> None:
-        """Says how many batches the epoch will still read, if that is known."""
+        """Tells the iterator how many more batches the epoch will read; None if that is unknown.
+
+        Only subclasses that read ahead in a thread use it, to stop at the end of the epoch.
+        """
 
     def settle(self, timeout_s: float | None = None) -> None:
         """Waits until no other thread runs the script's input code."""
@@ -161,8 +164,8 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
             call = current_call()
             if call is None or steps_per_execution(call.model) == 1:
                 return _Optional(value)
-            # With `run_eagerly`, Keras passes it through `tf.while_loop`, which takes only
-            # TensorFlow's.
+            # With `run_eagerly`, Keras passes the result through `tf.while_loop`, which accepts
+            # only TensorFlow's optionals.
             if value is None:
                 return tf.experimental.Optional.empty(None)
             return tf.experimental.Optional.from_value(value)
@@ -274,7 +277,10 @@ class RankIterator(tf.__internal__.CompositeTensor, distribute.DistributedIterat
 
 
 class _Reader:
-    """Holds every reference of a `RankIterator` to its tf.data iterator, and can outlive it.
+    """Holds all of a `RankIterator`'s references to its tf.data iterator.
+
+    The reader can outlive the `RankIterator`, so that another thread can destroy the tf.data
+    iterator.
 
     Attributes:
         sources: Other objects that must be destroyed together with the iterator.
@@ -298,9 +304,9 @@ def _read_closed() -> object:
 
 
 class _Optional:
-    """What Keras 3 uses of an optional in each step.
+    """A cheap stand-in for `tf.experimental.Optional`, with the two methods that Keras 3 calls.
 
-    Filling and emptying TensorFlow's takes 5 ms eagerly, on 2 cores.
+    Filling and emptying TensorFlow's optional takes 5 ms per step in eager mode, on 2 cores.
     """
 
     def __init__(self, value: object) -> None:
@@ -387,8 +393,8 @@ class ReadAhead:
     step                    | 1              | 2
     ```
 
-    For several devices, an element is a tuple of their shards. A fingerprint before it stays on
-    the host.
+    With several devices, an element is a tuple of their shards. With `has_fingerprint`, an element
+    is a pair of a fingerprint and the shards, and the fingerprint stays on the host.
     """
 
     def __init__(
@@ -410,19 +416,16 @@ class ReadAhead:
         return batch
 
     def settle(self) -> Future[object] | None:
-        """Waits until the thread is idle.
-
-        Returns the batch that it has read and that was not taken yet.
-        """
+        """Waits until the thread is idle; returns the future of the prefetched batch, if any."""
         if self.pending:
             wait([self.pending])
         return self.pending
 
     def _batch(self) -> object:
-        # No operation of this thread may fail, as `get_next` does at the end. On GPUs, TensorFlow
-        # can raise the same OutOfRangeError in the main thread, and Keras would then end the epoch
-        # without its last step. Nor may it raise: a future's exception refers to this object, and
-        # that cycle would keep the iterator's threads and buffers until a garbage collection.
+        # Avoid `get_next`, which fails at the end. On GPUs, TensorFlow can raise that
+        # OutOfRangeError in the main thread too, and Keras would end the epoch one step early.
+        # Return None instead of raising: a future's exception refers to this object, and that cycle
+        # would keep the iterator's threads and buffers until a garbage collection.
         with tf.device("CPU:0"):
             optional = self._iterator.get_next_as_optional()
             if not optional.has_value():

@@ -18,17 +18,17 @@ _is_exiting = threading.Event()
 
 
 def destroy_in_background(destroy: Callable[[], None]) -> None:
-    """Calls a function that drops the last references to an iterator, in a separate thread.
+    """Calls `destroy`, which drops the last references to an iterator, in a separate thread.
 
-    tf.data's autotuner may miss the signal to end: it checks for cancellation before that is
-    recorded, and sleeps on, for up to as long as the iterator has existed. The thread that drops
-    the iterator, as Keras does after each epoch, would then wait for seconds (TensorFlow 2.22),
-    and all ranks with it.
+    Destroying an iterator waits for tf.data's autotuner, which may miss the signal to end
+    (TensorFlow 2.22). It then sleeps on, for up to as long as the iterator has existed. Keras drops
+    an iterator after each epoch, so the training thread, and all ranks with it, would wait for
+    seconds.
     """
     if _is_exiting.is_set():
         destroy()
         return
-    # Starting any other kind of thread takes a lock that interrupted code may hold.
+    # Use a daemon thread: starting any other takes a lock that the interrupted code may hold.
     thread = threading.Thread(target=destroy, name=_THREAD_NAME, daemon=True)
     try:
         thread.start()
@@ -39,10 +39,10 @@ def destroy_in_background(destroy: Callable[[], None]) -> None:
 
 
 def destroy_when_collected(owner: object, destroy: Callable[[], None]) -> None:
-    """Calls `destroy_in_background` once an object is garbage collected.
+    """Passes `destroy` to `destroy_in_background` once `owner` is garbage collected.
 
-    The function must refer neither to that object nor to its `__dict__`. Early releases of
-    Python 3.13 corrupt memory if a `__dict__` is used after its object has been collected.
+    `destroy` must refer neither to `owner` nor to its `__dict__`. Early releases of Python 3.13
+    corrupt memory if a `__dict__` is used after its object has been collected.
     """
     weakref.finalize(owner, _finalize, destroy).atexit = False
 
@@ -70,9 +70,10 @@ def _finalize(destroy: Callable[[], None]) -> None:
 
 
 def _reraise_after_finalizer(error: BaseException) -> None:
-    """Raises a signal handler's exception again, since Python ignores it within a finalizer.
+    """Raises a signal handler's exception again later, since Python ignores it in a finalizer.
 
-    It takes a new signal to interrupt the main thread. The script's handler does not run for that.
+    Only a signal can interrupt the main thread, so a timer sends one. It is a different signal from
+    the first, so the script's handler does not run twice.
     """
 
     def reraise(number: int, frame: FrameType | None) -> None:

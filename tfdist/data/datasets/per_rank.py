@@ -44,9 +44,10 @@ _READERS = (
 
 
 class PerRankInput(BatchSource):
-    """A dataset that is this rank's own, of which each local replica takes one element per step.
+    """A dataset that differs between ranks. Each local replica takes one element per step.
 
-    A rank whose data has ended takes part with empty batches until that of all ranks has.
+    A rank whose data has ended takes part with empty batches, until the data of all ranks has
+    ended.
     """
 
     elements: Elements = "replica batches"
@@ -68,7 +69,7 @@ class PerRankInput(BatchSource):
         checks: bool,
         readers: Sequence[int] = (),
     ) -> PerRankInput:
-        """Creates the source for the policy FILE or OFF.
+        """Creates the source for a dataset whose `AutoShardPolicy` is FILE or OFF.
 
         Each of the rank's batches is split among its replicas. This is a collective: every rank
         must call it.
@@ -156,7 +157,7 @@ def _unwrapped(element: object) -> Any:
 
 
 def has_per_rank_data(call: Call) -> bool:
-    """Returns whether each rank has batches of its own, which may differ in shape."""
+    """Returns whether a call's input is per-rank data, whose shapes may differ between ranks."""
     data = call.arguments.get("x")
     return is_per_rank(data) or type(data).__name__ == "DatasetCreator"
 
@@ -174,13 +175,14 @@ def is_per_rank(data: object) -> bool:
 
 
 def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) -> bool:
-    """Refuses a dataset that should be each rank's own, and is the same on all.
+    """Refuses a dataset that is declared as per-rank data, but is the same on all ranks.
 
     This is a collective: every rank must call it.
 
     Returns:
-        Whether only its batches can tell, since it has parts that cannot be inspected, or may
-        read files of which each host has its own.
+        Whether the check is inconclusive, so that the caller must also run `check_own_batch`. Equal
+        pipelines may still yield different data if they have parts that cannot be inspected, or if
+        they read files that differ between hosts.
     """
     if not _is_common(checksum_of_pipeline(dataset), group):
         return False
@@ -215,7 +217,10 @@ def _common_data_error(cause: str) -> UnsupportedError:
 
 
 def _check_same_files(dataset: tf.data.Dataset, group: ProcessGroup) -> None:
-    """This is a collective: every rank must call it."""
+    """Raises unless all ranks list the same files.
+
+    This is a collective: every rank must call it.
+    """
     checksum = zlib.crc32(json.dumps(facts_of(dataset).get("files")).encode())
     distinct = len(set(group.all_gather_stacked(np.array(checksum)).tolist()))
     if distinct > 1:
@@ -254,9 +259,9 @@ def _check_file_sharding(chain: list[tf.data.Dataset], count: int) -> None:
 
 
 def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
-    """Reads this rank's share of the files, in batches of its share of the global batch size.
+    """Reads this rank's share of the files, and batches it by this rank's part of the batch size.
 
-    If `readers` is not empty, only those ranks read.
+    If `readers` is not empty, only the ranks in it read.
     """
     chain = sources(dataset)
     count = len(readers) or world.size

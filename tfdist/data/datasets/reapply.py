@@ -1,6 +1,8 @@
-"""Applies a user's transformation to other inputs.
+"""Applies a transformation of the user's pipeline to other input datasets.
 
-It keeps its order despite `deterministic=False`, which ranks and resumed runs rely on.
+A `tf.data` pipeline is immutable, so changing one transformation means rebuilding all that follow
+it. The rebuilt transformations ignore `deterministic=False`, since ranks and resumed runs rely on a
+fixed order.
 """
 
 import zlib
@@ -26,8 +28,8 @@ class Target(NamedTuple):
     """The datasets to which a transformation is reapplied.
 
     Attributes:
-        stream: The rank whose own random numbers it draws. With None, it draws those of the user's
-            transformation, as all ranks do.
+        stream: The rank whose random stream the transformation draws from. With None, it draws the
+            same numbers as the user's transformation, on all ranks.
     """
 
     inputs: Sequence[tf.data.Dataset]
@@ -64,8 +66,9 @@ def interleave_like(
 
 
 def rank_seed(dataset: tf.data.Dataset, rank: int) -> int:
-    """Returns a rank's own seed for a shuffle or a random source."""
-    # Adding the rank last keeps the order of seeds, by which checkpoints list shuffles.
+    """Derives a different seed for each rank from the seed of a shuffle or random source."""
+    # Checkpoints list shuffles sorted by seed. Adding the rank last keeps that order equal on all
+    # ranks.
     return zlib.crc32(f"{int(dataset._seed)} {int(dataset._seed2)}".encode()) // 4 + rank
 
 
@@ -179,7 +182,7 @@ def _ignore_errors(node: Node, target: Target) -> tf.data.Dataset:
 
 
 def _cache(node: Node, target: Target) -> tf.data.Dataset:
-    return target.first.cache()  # callers that need a file name it themselves
+    return target.first.cache()  # callers that need a file create the cache
 
 
 def _repeat(node: Node, target: Target) -> tf.data.Dataset:

@@ -1,4 +1,4 @@
-"""The parts from which a user's transformations are rebuilt; `table` says which is for which."""
+"""Helpers that recreate a user's `shuffle`, `repeat`, `batch` or `map` on another dataset."""
 
 import logging
 from collections.abc import Callable
@@ -20,7 +20,10 @@ no_autograph = tf.autograph.experimental.do_not_convert
 
 
 def shuffle_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Shuffles with the seed generator of the user's shuffle, so that a pass advances both."""
+    """Shuffles `dataset` as the user's shuffle `template` does.
+
+    Both share one seed generator, so a pass over either one advances the order of both.
+    """
     original = original_of(template)
     seed_generator = resource_of(original)
     if seed_generator is None:
@@ -39,7 +42,7 @@ def shuffle_with(
     seed_generator: tf.Tensor,
     offset: tf.Tensor | None = None,
 ) -> tf.data.Dataset:
-    """Shuffles as the user's transformation does; `offset` is added to its seed."""
+    """Shuffles with the settings of the user's shuffle; `offset` is added to its seed."""
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
         buffer_size=original._buffer_size,
@@ -55,10 +58,11 @@ def shuffle_with(
 
 
 def repeat_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Repeats a dataset as the user's transformation does.
+    """Repeats `dataset` as the user's `repeat`, `template`, does.
 
-    TensorFlow fuses a shuffle with an adjacent repeat, which changes the order of later epochs. If
-    the user wrote them apart, empty options keep them apart.
+    TensorFlow fuses a shuffle with a `repeat` that directly follows it, which changes the order of
+    later epochs. If the user's pipeline has a transformation between the two, empty options are
+    inserted to prevent that fusion.
     """
     (upstream,) = template._inputs()
     is_adjacent = "Shuffle" in type(original_of(upstream)).__name__
@@ -68,7 +72,11 @@ def repeat_like(template: tf.data.Dataset, dataset: tf.data.Dataset) -> tf.data.
 
 
 class Batching:
-    """A user's batching transformation. `size` is the global batch size; None if it can change."""
+    """A user's batching transformation, which can be applied to other samples.
+
+    Attributes:
+        size: The global batch size; None if it can change, as with `rampable`.
+    """
 
     def __init__(self, node: Node) -> None:
         self._kind = node.kind
@@ -78,7 +86,7 @@ class Batching:
 
     @property
     def padding(self) -> Padding:
-        """How it pads a batch to its longest sample."""
+        """How the transformation pads a batch to its longest sample; empty if it does not."""
         if self._kind != "padded_batch":
             return ()
         shapes = nest.flatten(self._original._padded_shapes)
@@ -95,7 +103,7 @@ class Batching:
     def like_original(
         self, samples: tf.data.Dataset, size: int | tf.Tensor | None, drops_remainder: bool = False
     ) -> tf.data.Dataset:
-        """Batches as the user does, by another size."""
+        """Batches samples as the user's transformation does, but with the given size."""
         if self._kind == "padded_batch":
             shapes, values = self._original._padded_shapes, self._original._padding_values
             return samples.padded_batch(size, shapes, values, drops_remainder)
@@ -103,7 +111,7 @@ class Batching:
         return batch(size, drops_remainder)
 
     def global_batches(self, samples: tf.data.Dataset) -> tf.data.Dataset:
-        """Batches samples that are not mapped yet, and all have one shape."""
+        """Makes global batches of unmapped samples, which must all have the same shape."""
         if self._kind == "rampable":
             return DatasetInfo(self._original).ramp.batch(samples)
         return samples.batch(self.size, self.drops_remainder)
@@ -111,7 +119,11 @@ class Batching:
     def local_batches(
         self, samples: tf.data.Dataset, local_size: Callable[[tf.Tensor], tf.Tensor]
     ) -> tf.data.Dataset:
-        """Batches pairs of a mapped sample and its tag, which starts with its global batch size."""
+        """Batches pairs of a mapped sample and its tag by this rank's part of the batch size.
+
+        A tag holds the size and the fingerprint of the sample's global batch. `local_size` turns a
+        global batch size into this rank's part of it.
+        """
         if self._kind == "rampable":
             return samples.group_by_window(
                 key_func=lambda sample, tag: local_size(tag[0]),
@@ -137,7 +149,10 @@ class Batching:
 def remap(
     maps: list[Node], function: Callable[..., object], dataset: tf.data.Dataset
 ) -> tf.data.Dataset:
-    """Maps a function in place of the user's `maps`, in order and at their highest parallelism."""
+    """Maps `function` in place of the user's `maps`.
+
+    The result keeps its order, and has the highest `num_parallel_calls` of those maps.
+    """
     numbers = [getattr(node.dataset, "_num_parallel_calls", None) for node in maps]
     requested = [int(number) for number in numbers if number is not None]
     if not requested:

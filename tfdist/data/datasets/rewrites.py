@@ -1,4 +1,9 @@
-"""Rewrites of a pipeline that would go wrong on several ranks."""
+"""Rewrites the parts of a pipeline that work in one process, but would go wrong on several ranks.
+
+For example, `deterministic=False` would give each rank another order, and all ranks would write the
+same cache file. `rewrite_for_ranks` lists the cases. The script's own loops are redirected to the
+rewritten pipeline where they must see the same data as `fit`.
+"""
 
 import functools
 import logging
@@ -41,9 +46,9 @@ _OTHER_CACHE = (
     "is older than the strategy, create the strategy first."
 )
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
-"""Takes a user's cache and its rebuilt input.
+"""A function that takes a user's cache and its rebuilt input, and returns a new cache.
 
-Returns the replacement, or None if there can be none.
+It returns None if the cache cannot be replaced.
 """
 
 
@@ -60,8 +65,9 @@ def rewrite_for_ranks(
     cache("file")           cache("file.rank1of4"), unless the file is complete
     ```
 
-    If a later transformation cannot be reapplied, the last two are refused. The others are left
-    out, and the comparison of fingerprints shows whether that mattered.
+    A rewrite is impossible if a later transformation cannot be reapplied. The last two cases then
+    raise an error. The other cases are left as they are, and the comparison of fingerprints shows
+    whether the ranks' data differs.
 
     Args:
         dataset: The user's dataset.
@@ -131,7 +137,7 @@ def _as_pass(read: Callable[..., object]) -> Callable[..., object]:
         begin_pass(self)
         return read(self, *args, **kwargs)
 
-    # AutoGraph leaves it alone, yet stays enabled for the function that `reduce` is given.
+    # Keep AutoGraph from converting this wrapper, but not the function that `reduce` is given.
     read_anew.autograph_info__ = None  # type: ignore[attr-defined]
     return read_anew
 
@@ -176,10 +182,11 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def stop_at_last_batch(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Keeps our prefetching from completing a cache that plain Keras would leave incomplete.
+    """Keeps tfdist's prefetching from completing a cache that plain Keras would leave incomplete.
 
     Keras does not read past the last batch of a dataset whose length it knows. Unless tf.data
-    prefetches, a cache may then never see the end of its input, and the next pass fills it anew.
+    prefetches, a cache then never sees the end of its input, and the next pass fills it again. If
+    passes differ, as after a shuffle, completing the cache would change the data of later epochs.
     """
     caches = filter(is_cache, sources(dataset))
     if _prefetches(dataset) or all(map(is_repeatable, caches)):
@@ -207,7 +214,8 @@ def _prefetches(dataset: tf.data.Dataset) -> bool:
 def with_own_caches(dataset: tf.data.Dataset, suffix: str) -> tf.data.Dataset:
     """Rebuilds a pipeline with separate caches, for sharding by file.
 
-    Otherwise it would fill the user's caches with one shard, or read all shards from them.
+    Otherwise a rank would fill the user's cache with only its own files, or read the files of all
+    ranks from that cache.
     """
 
     def recache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Dataset:
@@ -284,10 +292,10 @@ def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Da
 
 
 class _SharedCacheDataset(dataset_ops.UnaryUnchangedStructureDataset):
-    """Caches a dataset in the memory of a user's cache, which has the same elements."""
+    """Caches a dataset in the memory of a user's cache, which must have the same elements."""
 
     def __init__(self, upstream: tf.data.Dataset, cache: tf.data.Dataset) -> None:
-        self._owner = cache  # its resource is deleted with it
+        self._owner = cache  # the shared resource is deleted with the user's cache
         variant = tf.raw_ops.CacheDatasetV2(
             input_dataset=upstream._variant_tensor,
             filename="",
@@ -303,9 +311,10 @@ def _rebuild(
     recache: _Recache,
     repeats: Collection[tf.data.Dataset] = (),
 ) -> tf.data.Dataset | Node:
-    """Rebuilds what must change, and all after it.
+    """Rebuilds the transformations for which `must_change` holds, and all that follow them.
 
-    Returns a transformation instead if it keeps a cache from changing.
+    If a cache must change and a later transformation cannot be rebuilt, the result is that
+    transformation's `Node` instead of a dataset.
     """
     changing = list(filter(must_change, sources(node.dataset)))
     if not changing or DatasetInfo(node.dataset).is_serialized:
@@ -324,7 +333,7 @@ def _rebuild(
         rebuilt = reapply(node, *inputs) if can_reapply(node) else None
     if rebuilt is None and any(map(is_cache, changing)):
         return node
-    if rebuilt is None:  # its inputs stay as they were, so all of it runs without threads
+    if rebuilt is None:  # it cannot be rebuilt, so a race removes the threads of all its inputs
         return _serialized(node.dataset) if any(map(_races, changing)) else node.dataset
     if node.dataset in repeats:
         return with_seeds_by_pass(rebuilt)

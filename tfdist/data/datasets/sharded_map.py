@@ -1,4 +1,9 @@
-"""Rebuilds a pipeline by its sharding plan, so that a rank maps only its own samples."""
+"""Rebuilds a pipeline by its sharding plan, so that a rank maps only its own samples.
+
+In `files.map(decode).batch(n)`, every rank would decode the whole global batch, and then drop most
+of it. The rebuilt pipeline batches the file names, takes this rank's shards, and decodes only
+those.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,10 @@ _Element = tuple[tf.Tensor, tuple[object, ...]]
 
 
 def cached_on_dataset(build: Callable[..., _Built]) -> Callable[..., _Built]:
-    """Builds the replacement of a transformation once, so that the next `fit` finds its caches."""
+    """Memoizes a function whose last argument is a plan, on the dataset of that plan.
+
+    The next `fit` then gets the same rebuilt pipeline, whose caches are already filled.
+    """
 
     def cached(*arguments: Any) -> _Built:
         *others, plan = arguments
@@ -88,7 +96,7 @@ class ShardedMap:
         )
 
     def build_skipping(self, origin: int, plan: ShardingPlan, skipper: Skipper) -> tf.data.Dataset:
-        """Builds the same without the batches that a skipper drops; `can_skip` must hold."""
+        """Like `build`, but omits the batches that `skipper` drops. `can_skip` must hold."""
 
         def count(before: tf.Tensor, pair: _Element) -> tuple[tf.Tensor, object]:
             initial = (origin << NUMBER_BITS) + skipper.total % 2**NUMBER_BITS
@@ -170,7 +178,8 @@ class ShardedMap:
             return tf.constant(0, tf.int64)
         fingerprint = with_norm(fingerprint_of(compared, self.coverage), compared, self.coverage)
         if self.coverage == "labels" and not tf.config.get_visible_devices("GPU"):
-            # Without labels, the ranks' batches may differ in size unnoticed, which CPUs allow.
+            # The ranks' batches may differ in size unnoticed if they have no labels. CPUs allow
+            # that, provided that `EVEN` is not set.
             return fingerprint % EVEN
         return with_evenness(fingerprint, divides_evenly(batch, self.world.num_replicas))
 
@@ -179,8 +188,8 @@ class ShardedMap:
     ) -> tf.data.Dataset:
         """Selects this rank's samples of each global batch, maps them, and batches them again.
 
-        Each sample carries a tag: the size of its global batch, since the last may be short, and
-        that batch's fingerprint.
+        Each sample carries a tag through the maps: the size and the fingerprint of its global
+        batch. The size is needed because the last batch may be short.
         """
         world = self.world
         static_size = batching.size if batching.drops_remainder else None
@@ -192,8 +201,8 @@ class ShardedMap:
                 for replica in world.parts
             ]
             chosen = tf.concat(ranges, 0)
-            # If the batch has no sample for this rank, one is mapped and dropped later: else there
-            # would be no element.
+            # If the batch has no sample for this rank, map a filler sample and drop it later.
+            # Otherwise the rank would get no element for this step.
             filler = tf.zeros([tf.cast(tf.size(chosen) == 0, tf.int32)], tf.int64)
             chosen = tf.concat([chosen, filler], 0)
             tags = tf.tile(
@@ -254,21 +263,27 @@ class Stage(NamedTuple):
 
     @property
     def draws_in_order(self) -> bool:
-        """Whether parallel calls could give an image and its mask different random numbers."""
+        """Whether this is a sequential random map, which must not be fused with a parallel one.
+
+        Parallel calls could give an image and its mask different random numbers.
+        """
         return is_random_map(self.node.dataset) and not is_parallel(self.node.dataset)
 
 
 class Unmapped(NamedTuple):
-    """Samples whose maps, and a cache among these, are deferred."""
+    """A dataset of samples whose maps are deferred until a rank has selected its samples.
+
+    A `cache` between or after those maps is deferred with them.
+    """
 
     dataset: tf.data.Dataset
     stages: tuple[Stage, ...] = ()
-    cached_stages: int = 0  # how many precede the cache
-    cache: Node | None = None  # set while only maps follow it
+    cached_stages: int = 0  # how many stages precede the cache
+    cache: Node | None = None  # the user's cache, as long as only maps follow it
 
     @property
     def ends_with_cache(self) -> bool:
-        """Whether whole batches can be cached, which are cheaper to read than samples."""
+        """Whether no map follows the cache, so that batches can be cached, which is faster."""
         return 0 < self.cached_stages == len(self.stages)
 
     @property
@@ -281,10 +296,10 @@ class Unmapped(NamedTuple):
         return sample
 
     def cached(self, local: tf.data.Dataset, key: Hashable) -> tf.data.Dataset:
-        """Caches a rank's data, once for all datasets that derive it from the user's cache.
+        """Caches a rank's data, in one cache for all pipelines that start from the user's cache.
 
-        The plan keeps a cache local only if all passes are equal, so this one cannot differ from
-        the user's. `key` identifies how the rank's samples were selected.
+        The plan makes a cache local only if all passes are equal, so the new cache cannot disagree
+        with the user's. `key` identifies how the rank's samples were selected.
         """
         if self.cache is None:
             return local.cache()
@@ -298,7 +313,7 @@ class Unmapped(NamedTuple):
         return self._mapped(self.stages[self.cached_stages :], cached)
 
     def _mapped(self, stages: Iterable[Stage], pairs: tf.data.Dataset) -> tf.data.Dataset:
-        # Reads keep their own parallelism, which hides latency.
+        # Reads of `records` are not fused with other maps: their high parallelism hides latency.
         kinds = itertools.groupby(stages, lambda one: (one.draws_in_order, one.node.reads_records))
         for _, group in kinds:
             pairs = self._fused(group, pairs)
@@ -313,7 +328,7 @@ class Unmapped(NamedTuple):
 
 @cached_on_dataset
 def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
-    """Defers the local maps of a plan of samples; they draw random numbers from `stream`."""
+    """Defers the local maps in a plan of samples. They will draw random numbers from `stream`."""
     node = plan.node
     if plan.scope == "global":
         return Unmapped(node.dataset)

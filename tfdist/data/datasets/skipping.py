@@ -1,7 +1,8 @@
-"""Drops the batches that a resumed run has trained on, before they are decoded.
+"""Drops the batches that a resumed run has already trained on, before they are decoded.
 
 Keras creates its iterator before the checkpoint says how far to skip, and a second iterator would
-have another order. So the iterators of a resumed run contain a filter, which is told later.
+have another order. So the iterators of a resumed run contain a filter, and the number of batches to
+drop is set later.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ _KEEP_BATCHES = ("assert_cardinality", "map", "options", "prefetch", "repeat")
 
 
 class Skipper:
-    """Counts down the elements that one filter drops, across the passes of a `repeat`.
+    """A filter that drops the first elements of a dataset, even across the passes of a `repeat`.
 
     Attributes:
         total: How many elements it was told to drop.
-        left: How many it has yet to drop, unless that is negative.
+        left: How many elements it has yet to drop; negative once it has let one through.
     """
 
     def __init__(self) -> None:
@@ -52,14 +53,17 @@ class Skippable(NamedTuple):
 
 
 def repeat_despite_empty_passes(dataset: tf.data.Dataset, count: int) -> tf.data.Dataset:
-    """Repeats a dataset of which whole passes may be dropped, which would end an endless repeat."""
+    """Repeats a dataset, even if a `Skipper` drops all elements of a pass.
+
+    An endless `repeat` stops at an empty pass, so a huge count is used instead.
+    """
     return dataset.repeat(count if count >= 0 else tf.int64.max)
 
 
 def can_skip(plan: ShardingPlan) -> bool:
-    """Returns whether dropping undecoded batches drops the first ones of the pipeline."""
+    """Returns whether a `Skipper` before the maps would drop exactly the first batches."""
     is_cached = any(part.node.kind == "cache" and part.scope == "local" for part in plan.walk())
-    if is_cached or not plan.is_sharded:  # a cache must be filled
+    if is_cached or not plan.is_sharded:  # skipping would leave a cache incomplete
         return False
     while plan.scope == "local" and plan.node.kind in _KEEP_BATCHES:
         (plan,) = plan.inputs
