@@ -4,8 +4,8 @@ A rule returns the `Signature` of an operation, and says in which inputs the ope
 Each module registers the rules of one family in `RULES`. To add a rule, register it in one of them
 and give it a case in tests/spmd/rule_cases.py; a test fails for a rule that no case uses.
 
-`keras_layers` and `keras_losses` have rules for whole built-ins, in `KERAS_RULES`. They only save
-work: without one, the built-in's operations are placed one by one.
+`keras_layers` and `keras_losses` have rules for whole built-in layers and losses, in `KERAS_RULES`.
+These rules only save analysis: without one, the built-in's operations are placed one by one.
 """
 
 from tfdist.spmd.rules import (

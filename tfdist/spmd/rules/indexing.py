@@ -48,7 +48,10 @@ def _strided_slice(op: Operands) -> Signature:
 
 
 def _sliced(op: Operands, ranges: list[_Range | None]) -> Signature:
-    """Labels the axes that a slice takes in full, or of which it takes whole blocks."""
+    """Returns the signature of a slice.
+
+    An axis can be sharded if the slice takes all of it, or takes whole blocks (see `Sharded`).
+    """
     sharding = op.sharding()
     for taken in filter(None, ranges):
         if sharding is None or taken.is_full or taken.axis != sharding.axis:

@@ -1,4 +1,7 @@
-"""Rules for whole layers of Keras, by which a model of such layers needs no global trace.
+"""Rules that say whether a built-in Keras layer treats each sample alone.
+
+A model that consists only of such layers can run on shards as it is, and need not be traced on the
+global batch. Each rule takes a layer and the ranks of its input tensors.
 
 A layer without a rule, such as one that a newer Keras has added, is partitioned operation by
 operation like the user's code. tests/spmd/test_independent_layers.py checks the rules numerically.
@@ -26,7 +29,10 @@ _FUNCTIONS = (
 
 
 def is_per_sample_model(model: keras.Model) -> bool:
-    """Returns whether rules show that all layers and losses of a model treat each sample alone."""
+    """Returns whether rules show that a model's layers and unreduced losses treat samples alone.
+
+    Losses that have a reduction are not checked against the rules here.
+    """
     if has_user_code(model):
         return False
     for loss in tf.nest.flatten(getattr(model, "loss", None)):
@@ -38,7 +44,7 @@ def is_per_sample_model(model: keras.Model) -> bool:
 
 
 def _is_per_sample_layer(layer: keras.layers.Layer, outer_ranks: Ranks) -> bool:
-    """Checks a layer and those within it; `outer_ranks` are those that its container passes."""
+    """Checks a layer and its sublayers; `outer_ranks` are the input ranks of its wrapper."""
     is_per_sample = KERAS_RULES.get(type(layer).__name__)
     if is_per_sample is None or {"call", "predict_step"} & vars(layer).keys():
         return False
@@ -97,7 +103,7 @@ def _in_all_dimensions(templates: str) -> str:
 @keras_rule("Bidirectional Functional LayerGroup Pipeline PipelineModel Sequential")
 @keras_rule("LinearModel SpectralNormalization StackedRNNCells TimeDistributed")
 def _container(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Its layers have rules of their own."""
+    """Accepts any container, since its sublayers are checked by their own rules."""
     return True
 
 
@@ -121,20 +127,26 @@ def _in_any_setting(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 @keras_rule("BatchNormalization GroupNormalization LayerNormalization Normalization")
 @keras_rule("Concatenate RMSNormalization Softmax SyncBatchNormalization UnitNormalization")
 def _along_axis(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Batch normalization counts, since its statistics are per replica by default."""
+    """Accepts a layer that does not work along the batch axis.
+
+    That includes batch normalization, whose statistics are per replica by default.
+    """
     return _spare_batch_axis(layer.axis, ranks)
 
 
 @keras_rule("AlphaDropout Dropout")
 def _dropout(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """A constant length on axis 0 is the global batch size, or shares the mask among samples."""
+    """Accepts dropout unless its `noise_shape` fixes the length of axis 0.
+
+    A fixed length is either the global batch size, or 1, which shares one mask among the samples.
+    """
     shape = layer.noise_shape
     return shape is None or (isinstance(shape, list | tuple) and list(shape[:1]) == [None])
 
 
 @keras_rule("AdditiveAttention Attention")
 def _attention_over_time(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Without a time axis, samples attend to each other."""
+    """Accepts inputs with a time axis. Without one, samples would attend to each other."""
     return all(rank is not None and rank >= 3 for rank in ranks)
 
 
@@ -161,7 +173,7 @@ def _recurrent(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 
 @keras_rule("CategoryEncoding Discretization HashedCrossing Hashing IntegerLookup StringLookup")
 def _encoding(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Where tokens are counted, a vector of them is one sample."""
+    """Refuses a vector where tokens are counted, since the whole vector is then one sample."""
     return 1 not in ranks or layer.output_mode not in ("count", "multi_hot", "tf_idf")
 
 
@@ -178,7 +190,7 @@ def _has_normalizer(column: object) -> bool:
 
 @keras_rule("MelSpectrogram")
 def _audio(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Decibels are clipped below the maximum of the whole batch."""
+    """Refuses unbatched audio, and decibels, which are clipped relative to the batch's maximum."""
     return 1 not in ranks and not layer.power_to_db
 
 
@@ -190,5 +202,5 @@ def _audio(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 @keras_rule("RandomRotation RandomSaturation RandomSharpness RandomShear RandomTranslation")
 @keras_rule("RandomWidth RandomZoom")
 def _image(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """A tensor of rank 3 is one image."""
+    """Refuses an input of rank 3, which is one image and not a batch."""
     return 3 not in ranks

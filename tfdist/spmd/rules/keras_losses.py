@@ -1,6 +1,6 @@
-"""Rules for the whole functions of Keras's losses and metrics.
+"""Rules that say whether a built-in Keras loss or metric function treats each sample alone.
 
-They hold where the rules of single operations cannot decide, as for labels of unknown rank. A
+They decide cases that the rules for single operations cannot, such as labels of unknown rank. A
 function without a rule is analyzed like the user's code.
 """
 
@@ -15,9 +15,9 @@ _ACCURACY_OF_KERAS_2 = re.compile(r"(TopK)?CategoricalAccuracy\..*<lambda>")
 
 
 def is_per_sample_loss(wrapper: object, rank: int | None) -> bool:
-    """Returns whether a rule shows that a loss or metric treats each sample alone.
+    """Returns whether a rule shows that a loss or metric object treats each sample alone.
 
-    `rank` is that of the predictions.
+    `rank` is the rank of the predictions; None if it is unknown.
     """
     function = getattr(wrapper, "fn", None) or getattr(wrapper, "_fn", None)
     if not inspect.isfunction(function):
@@ -31,7 +31,7 @@ def is_per_sample_loss(wrapper: object, rank: int | None) -> bool:
 
 
 def is_per_sample_function(function: object) -> bool:
-    """Returns whether a rule shows that for a function with its default arguments."""
+    """Returns whether a plain loss or metric function, with default arguments, is per sample."""
     if not inspect.isfunction(function) or not is_keras_module(str(function.__module__)):
         return False
     return function.__name__ in KERAS_RULES and KERAS_RULES[function.__name__](function, {None})
@@ -57,7 +57,7 @@ def _along_last_axis(wrapper: object, ranks: Ranks) -> bool:
 
 @keras_rule("dice tversky")
 def _ratio_of_sums(wrapper: object, ranks: Ranks) -> bool:
-    """By default they sum over all axes before they divide."""
+    """Requires an `axis`, since these losses by default sum over the batch before they divide."""
     return _spares_batch_axis(wrapper, ranks, default=[0])
 
 

@@ -11,9 +11,10 @@ from tfdist.spmd.signature import Labels, Signature
 def _batched(
     types: str, inputs: Sequence[int], *, size: int | None = None, is_costly: bool = False
 ) -> None:
-    """Registers kernels whose output and `inputs` have the samples on axis 0.
+    """Registers the rule for kernels that have the samples on axis 0 of their output.
 
-    `size` is the input that holds the shape of the output, if one does.
+    `inputs` lists the indices of the inputs that also have the samples on axis 0. `size` is the
+    index of the input that holds the output's shape, if there is one.
     """
 
     @rule(types)
@@ -131,7 +132,7 @@ def _recurrent_axes(op: Operands) -> tuple[list[Hashable], list[Hashable]]:
 
 @rule("BatchToSpaceND SpaceToBatchND")
 def _space_and_batch(op: Operands) -> Signature:
-    """Labels the operations around a dilated convolution, which stack batches of pixels."""
+    """Labels the operations around a dilated convolution, which move pixels to the batch axis."""
     sharding = op.sharding()
     if sharding is None:
         raise UnknownError

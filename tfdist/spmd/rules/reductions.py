@@ -27,7 +27,7 @@ def _reduce(op: Operands) -> Signature:
 
 
 def _undo_broadcast(op: Operands, are_summed: tuple[bool | None, ...]) -> Signature:
-    """Labels the sum in the gradient of a broadcast, of whose axes only some are static."""
+    """Labels the sum in the gradient of a broadcast, where only some summed axes are known."""
     if any(consumer.type != "Reshape" for consumer in op.op.outputs[0].consumers()):
         raise UnknownError
     dynamic = [axis for axis, is_summed in enumerate(are_summed) if is_summed is None]
@@ -69,7 +69,7 @@ def _resizing_last_axis(op: Operands) -> Signature:
 @rule("Bincount")
 def _count(op: Operands) -> Signature:
     axes = labels(op.rank())
-    # Empty weights mean ones, so a dynamic length proves nothing.
+    # Empty weights mean all ones, and weights of dynamic length may turn out to be empty.
     if 0 not in op.shape(2) and not op.values[2].has_batch_axis:
         raise UnknownError
     return Signature([axes, [], [] if 0 in op.shape(2) else axes], [[None]], shape=op.sizes(1))

@@ -10,7 +10,7 @@ from tfdist.spmd.signature import Signature
 Labeling: TypeAlias = Callable[[Operands], Signature]
 Ranks: TypeAlias = Collection[int | None]
 KerasRule: TypeAlias = Callable[[object, Ranks], bool]
-"""Returns whether a built-in layer, loss or metric keeps apart the samples of such inputs."""
+"""Returns whether a built-in layer, loss or metric is per sample, for inputs of these ranks."""
 
 FIRST = (slice(0, 1),)
 SECOND = (slice(1, 2),)
@@ -23,8 +23,9 @@ class Rule(NamedTuple):
 
     Attributes:
         signature: Labels the axes of an operation, or raises `UnknownError`.
-        linear: The groups of inputs in which the operation is jointly linear. It can run on partial
-            sums in one group, if its other inputs are replicated.
+        linear: The groups of inputs in which the operation is jointly linear. `Add` has one group
+            of both inputs, and `Mul` has a group for each. The operation can run on partial sums in
+            one group, if its other inputs are replicated.
     """
 
     signature: Labeling
@@ -56,7 +57,7 @@ def keras_rule(names: str) -> Callable[[KerasRule], KerasRule]:
 
 
 def labels(rank: int, without: Collection[int] = ()) -> list[Hashable]:
-    """Labels axes by their position, except for some that must not be sharded."""
+    """Labels each axis by its position, and the axes in `without` by None: never sharded."""
     return [None if axis in without else axis for axis in range(rank)]
 
 

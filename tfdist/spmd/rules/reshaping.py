@@ -103,10 +103,10 @@ def _reshaped(op: Operands) -> tuple[Shape, bool]:
 
 
 def _blocks_after_reshape(source: Shape, sharding: Sharded, shape: Shape, axis: int) -> int | None:
-    """Returns the blocks of the result if a reshape moves the samples to `axis`, or else None.
+    """Returns the result's number of blocks if a reshape moves the samples to `axis`; else None.
 
-    In memory, both tensors are (outer, samples, inner). A reshape keeps samples apart if the outer
-    sizes agree, or equivalently the inner ones.
+    In memory, both tensors are laid out as (outer, samples, inner). A reshape keeps the samples
+    apart if the outer sizes agree, or equivalently if the inner sizes do.
     """
     length = as_multiple(shape[axis], sharding.batch)
     if length is None:
@@ -149,7 +149,7 @@ def _concatenate(op: Operands) -> Signature:
 
 
 def _concatenated_blocks(op: Operands, axis: int) -> int | None:
-    """Returns the blocks of the result, if whole batches of one size are concatenated."""
+    """Returns the result's number of blocks if whole batches of one size are joined; else None."""
     shardings = [op.sharding(index) for index in range(len(op) - 1)]
     first = next(filter(None, shardings), None)
     if first is None:
