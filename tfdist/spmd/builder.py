@@ -1,4 +1,8 @@
-"""Builds the graph of a plan for the local replicas, all in step with each other."""
+"""Builds the TensorFlow operations of a plan for this rank's replicas.
+
+Each node is built for all local replicas before the next node, since a collective needs the tensors
+of all of them at once.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class Builder:
     """Builds the nodes of one block.
 
     Attributes:
-        scope: The tensors of the values so far.
+        scope: The tensors of the values that have been built so far.
     """
 
     def __init__(self, resharder: Resharder, *, is_nested: bool = False) -> None:
@@ -123,7 +127,7 @@ class Builder:
 
         resharder = self._resharder
         if not batch.root.is_input and node.op.type in _CHECK_INDICES:
-            # If the whole batch is empty, the dummy is made up, and may be out of range.
+            # If the whole batch is empty, the dummy's indices are invented and may be out of range.
             if isinstance(layout.inputs[1], Sharded):
                 inputs[1] = resharder.mask(inputs[1], batch)
         outputs = self._copy(node, inputs)
@@ -144,7 +148,7 @@ class Builder:
         return outputs
 
     def _draw(self, node: Node, inputs: list[Locals]) -> list[Locals]:
-        """Draws each replica's shard of random numbers from a stream of its own."""
+        """Draws each replica's shard of a random tensor from that replica's own stream."""
         if node.op.type.startswith("Stateless"):
             varied: dict[Node, list[Locals]] = {}
             seeds = [self._own_seed(value, varied) for value in node.inputs[1:]]
@@ -159,7 +163,7 @@ class Builder:
         return _transposed(self._resharder.map(draw, *inputs))
 
     def _own_seed(self, value: Value, varied: dict[Node, list[Locals]]) -> Locals:
-        """Computes a value again, from a seed with each replica's offset."""
+        """Recomputes a value that derives from a seed, adding each replica's offset to the seed."""
         source = value.seed_source
         if source is None or value.is_folded:
             return self.scope.get(value, REPLICATED)
@@ -176,7 +180,10 @@ class Builder:
         return seed + tf.constant([offset, 0] if seed.shape == [2] else offset, seed.dtype)
 
     def _shared_draw(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        """Draws from one broadcast seed for each step, which is less to send than the numbers."""
+        """Draws the same random numbers on all replicas.
+
+        One seed is broadcast in each step, which is less to send than the numbers.
+        """
         seeds = {name: node.op.get_attr(name) for name in ("seed", "seed2")}
         if self._shared_seeds is None:
             with on_host():
@@ -260,14 +267,18 @@ class Builder:
         terms = self._copy(node, inputs)
         if variable is None or self._is_nested or REPLICATED not in result.needed:
             return terms
-        # The step publishes its metrics anyway, so their totals cost no collective of their own.
+        # The step all-reduces its metrics anyway, so reading the total costs no extra collective.
         total = variable.read_total()
         self.scope.store(result, SUMMED, terms[0])
         self.scope.store(result, REPLICATED, [total] * len(terms[0]))
         return []
 
     def _on_total(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        """Runs an operation while all copies of its summed variable hold the total."""
+        """Runs an operation that needs the total of a summed variable, such as a metric's state.
+
+        Every copy of the variable is set to the total first. Afterwards replica 0 keeps the result
+        and the other copies are zeroed, so that the copies again sum to the value.
+        """
         resharder = self._resharder
         handles = inputs[0]
         variable = cast(Variable, node.inputs[0].variable)
@@ -284,8 +295,8 @@ class Builder:
         return outputs
 
     def _control_flow(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        """Builds a loop or branch for each replica, or one for all if they communicate in it."""
-        # Converted out here, a captured value is gathered once and not in each iteration.
+        """Builds a loop or branch for each replica, or one for all local replicas if `is_joint`."""
+        # Convert captured values outside the loop, so that each is gathered only once.
         for value, placement in node.captured:
             self.scope.get(value, placement)
         build_for = self._loop if node.kind is Kind.LOOP else self._branch
@@ -301,7 +312,7 @@ class Builder:
         return results
 
     def _nested(self, node: Node, group: slice) -> Builder:
-        """Returns a builder for a block of a node, and for some of this builder's replicas."""
+        """Returns a builder for a loop body or branch of `node`, for the replicas in `group`."""
         resharder = Resharder(self._mesh, self._resharder.replicas[group], self._resharder.shards)
         inner = Builder(resharder, is_nested=True)
         for value, placement in node.captured:
@@ -361,7 +372,10 @@ class Builder:
         return tf.cond(selector, *branches)[1]
 
     def _agreed(self, selectors: Locals) -> tf.Tensor:
-        """Checks that all ranks take one branch, since they would otherwise wait forever."""
+        """Returns a branch selector, after asserting that it is equal on all ranks.
+
+        Ranks that took different branches would wait forever in each other's collectives.
+        """
 
         def moments(_: int, selector: tf.Tensor) -> tf.Tensor:
             number = tf.cast(tf.reshape(selector, []), tf.float32)

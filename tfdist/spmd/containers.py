@@ -1,7 +1,8 @@
-"""Placements of tensor lists and optionals, which carry values through loops and branches.
+"""Places tensor lists and optionals, the containers that carry values through loops and branches.
 
-A container cannot be gathered. It holds each replica's local tensors, and `Value.element` says what
-they are. The first write decides their placement, and later writes are converted to it.
+A container cannot be gathered. Each replica's container holds that replica's local tensors, and
+`Value.element` describes them. The first write decides the placement of the elements, and later
+writes are converted to that placement.
 """
 
 from collections.abc import Sequence
@@ -26,14 +27,16 @@ from tfdist.spmd.placement import (
 )
 from tfdist.spmd.program import Node, Value
 
-# The input that holds the shape of an element.
+# For each operation type, the index of the input that holds the shape of an element.
 _CREATIONS = {"EmptyTensorList": 0, "TensorListReserve": 0, "TensorListFromTensor": 1}
 _READS = {"TensorListGetItem": 2, "TensorListPopBack": 1, "TensorListStack": 1}
 _QUERIES = ("OptionalHasValue", "TensorListElementShape", "TensorListLength")
 
 
 def place_container(node: Node, batches: Sequence[Batch]) -> None:
-    """Adjusts the replicated layout of an operation that takes or returns a container.
+    """Sets the layout of an operation that takes or returns a container.
+
+    The node arrives with the replicated layout, which is changed in place.
 
     Raises:
         NotPartitionableError: If an unknown operation takes a container of local tensors.
@@ -68,7 +71,10 @@ def place_container(node: Node, batches: Sequence[Batch]) -> None:
 
 
 def _length(node: Node) -> Dim:
-    """Follows a list with one element for each sample, so that its stack can be sharded again."""
+    """Returns a list's length if that is a multiple of a batch size; otherwise None.
+
+    Knowing that length lets the stacked list be sharded again.
+    """
     if node.op.type == "TensorListReserve":
         count = node.inputs[1].contents
         if count is not None and count.size == 1 and isinstance(count.item(), Multiple):
@@ -110,7 +116,7 @@ def _without_batch_sizes(shape: Value, batches: Sequence[Batch]) -> Value:
 
 
 def _stored_placement(value: Value, first_axis: int) -> Placement:
-    """Chooses the placement of a container's elements; axes before `first_axis` stay whole."""
+    """Chooses the placement of a container's elements. No axis before `first_axis` is sharded."""
     placement = value.placement
     if isinstance(placement, Sharded):
         return placement if placement.axis >= first_axis and value.shape else REPLICATED

@@ -18,7 +18,7 @@ STATELESS_DRAWS = {
     "RandomUniformInt": tf.random.stateless_uniform,
     "TruncatedNormal": tf.random.stateless_truncated_normal,
 }
-"""The functions that draw from the same distributions as stateful operations, given a seed."""
+"""For each stateful random op, the function that draws from its distribution given a seed."""
 
 
 def is_stateful(op: tf.Operation) -> bool:
@@ -46,7 +46,7 @@ def is_assigned(op: tf.Operation) -> bool:
 
 
 def is_assertion(op: tf.Operation) -> bool:
-    """Returns whether an operation is an assertion, or the branch that `tf.Assert` wraps one in."""
+    """Returns whether an operation is an assertion, or the `If` that `tf.Assert` wraps it in."""
     if op.type != "If" or "AssertGuard" not in op.name:
         return bool(op.type == "Assert")
     types: set[str] = set()
@@ -58,7 +58,7 @@ def is_assertion(op: tf.Operation) -> bool:
 def is_logging(op: tf.Operation) -> bool:
     """Returns whether an operation only prints a value or writes a summary.
 
-    Scripts often do that on one rank, so it must not communicate.
+    Scripts often log on one rank only, so such an operation must not cause a collective.
     """
     if op.type == "StringFormat":
         return all(consumer.type == "PrintV2" for consumer in op.outputs[0].consumers())
@@ -66,7 +66,11 @@ def is_logging(op: tf.Operation) -> bool:
 
 
 def logged_only(graph: tf.Graph, operations: list[tf.Operation]) -> set[tf.Operation]:
-    """Returns the operations of a graph, given in order, whose results are only ever logged."""
+    """Returns the operations on which no output or side effect depends, other than logging.
+
+    `operations` lists the graph's operations in program order. The result is empty if the graph
+    logs nothing.
+    """
     logging = set(filter(_only_logs, operations))
     if not logging:
         return set()
@@ -89,9 +93,10 @@ def _only_logs(op: tf.Operation) -> bool:
 
 
 def only_orders(op: tf.Operation) -> bool:
-    """Returns whether an operation's value is ignored, in the way of `tf.recompute_grad`.
+    """Returns whether an operation's result only delays other operations, and its value is unused.
 
-    That delays a recomputation by comparing one element of the gradient with itself.
+    `tf.recompute_grad` delays its recomputation in this way: it takes one element of the gradient,
+    and compares that element with itself.
     """
     for expected in ("Max", "Cast", "Equal"):
         consumers = {other for other in op.outputs[0].consumers() if other.type != "Rank"}

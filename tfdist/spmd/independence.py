@@ -1,8 +1,12 @@
-"""Proves that a function can be applied to a shard as it is, without being rebuilt.
+"""Proves that a function can run unchanged on a shard, without being partitioned.
 
-That asks more than partitioning does. The plan must convert no tensor to another placement. And
-since `tf.shape` then returns the size of the shard, the batch size may be used only where the plan
-would scale it to the shard anyway.
+Such a function is called independent: its result for a shard is that shard of its result for the
+whole batch. `x / 255` is independent, and `x - tf.reduce_mean(x)` is not.
+
+The proof plans the function as the partitioner would, and requires two things of the plan. No
+tensor may be converted to another placement. And since `tf.shape` in the unchanged function returns
+the size of the shard, the batch size may be used only where the plan would scale it to the shard
+anyway.
 """
 
 import contextlib
@@ -50,10 +54,11 @@ def for_any_batch_size(
 
 
 def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
-    """Returns why a function's result for a shard may not be that shard of its result; or "".
+    """Returns why a function may not be independent; "" if it is proved to be.
 
-    All arguments but scalars have the samples on axis 0. The function must be pure, except that it
-    may draw random numbers if each shard `has_own_seeds`.
+    Every argument that is not a scalar must have the samples on axis 0. The function must be pure,
+    except that it may draw random numbers if `has_own_seeds` says that each shard has different
+    seeds.
     """
     arguments = _arguments(graph)
     if any(tensor.dtype == tf.variant for tensor in arguments):
@@ -63,8 +68,8 @@ def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
 
     reason = _Analysis(graph, has_own_seeds=has_own_seeds).why_not_independent()
     if reason and any(tensor.shape.rank is None for tensor in arguments):
-        # Rules need ranks, but a function like `x / 255` is independent for all of them. A rule may
-        # fail for a rank that its operation does not accept.
+        # Rules need tensor ranks, so try each: a function like `x / 255` is independent for all of
+        # them. A rule may raise for a rank that its operation does not accept.
         with contextlib.suppress(IndexError, StopIteration, ValueError):
             for offset in range(_MAX_RANK):
                 if _Analysis(graph, offset).why_not_independent():
@@ -74,7 +79,7 @@ def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
 
 
 def batch_dependencies(graph: tf.Graph) -> list[tf.Operation]:
-    """Returns the operations by which results or variables may depend on the whole batch."""
+    """Returns the operations that may make a result or a variable depend on the whole batch."""
     analysis = _Analysis(graph)
     writes = [op for op in analysis.effects if op.inputs and op.inputs[0].dtype == tf.resource]
     return [*analysis.causes, *writes]
@@ -93,7 +98,7 @@ def returns_sums(graph: tf.Graph) -> bool:
 
 
 def samples_like(tensor: tf.Tensor, batch: Batch) -> Value:
-    """Returns the value of a tensor that has one entry for each sample on axis 0."""
+    """Returns a sharded `Value` for a tensor that has one entry for each sample on axis 0."""
     value = Value.of(tensor)
     value.placement = Sharded(0, batch)
     value.is_data = True
@@ -108,9 +113,9 @@ def counts_samples(value: Value) -> bool:
 
 
 def apply_to_shard(op: tf.Operation, inputs: list[Value]) -> list[Value] | None:
-    """Returns the outputs of one operation on a shard; None if it may need the whole batch.
+    """Describes an operation's outputs when it runs on a shard; None if it may need the batch.
 
-    The inputs are sharded or replicated. A mean over the batch is returned as a partial sum.
+    Each input must be sharded or replicated. A mean over the batch is returned as a partial sum.
     """
     outputs = [Value.of(tensor) for tensor in op.outputs]
     operands = Operands(op, inputs)
@@ -145,16 +150,18 @@ def apply_to_shard(op: tf.Operation, inputs: list[Value]) -> list[Value] | None:
 
 
 class _Analysis:
-    """Finds the operations that, run unchanged on a shard, would deviate from a function's plan.
+    """Finds the operations that deviate: run unchanged on a shard, they would not follow the plan.
 
     Args:
         graph: The function.
-        rank_offset: If set, arguments of unknown rank get ranks that differ from each other.
+        rank_offset: If set, each argument of unknown rank is given a rank, which depends on this
+            offset and on the argument's position.
         has_own_seeds: Whether the function's seeds differ between shards.
 
     Attributes:
-        causes: Those of the operations on which a result depends.
-        effects: The operations with a side effect that deviate, or depend on one that does.
+        causes: The deviating operations on which a result depends.
+        effects: The operations with a side effect that deviate, or depend on an operation that
+            deviates.
     """
 
     def __init__(
@@ -217,7 +224,7 @@ class _Analysis:
                 self._causes[value] = causes
 
     def _causes_of(self, node: Node) -> list[tf.Operation]:
-        """Returns the operations, up to this one, that make a node's outputs deviate."""
+        """Returns the operations that make a node's outputs deviate: earlier ones, or its own."""
         layout = node.layouts[0]
         uses = list(zip(node.inputs, layout.inputs, strict=True))
         if node.kind is Kind.OBSERVE:
@@ -290,7 +297,11 @@ def _needs_rebuilding(node: Node, layout: Layout) -> bool:
 
 
 def _misuses_batch_size(node: Node, layout: Layout) -> bool:
-    """Returns whether the elements that count samples differ from those that a layout scales."""
+    """Returns whether an operation would be wrong if `tf.shape` returned the shard's size.
+
+    It is right only if the input elements that hold the batch size are exactly those that the
+    layout would scale to the shard, as in the target shape of a reshape.
+    """
     if node.op.type in _MEASURES:
         has_samples = any(isinstance(placement, Sharded) for placement in layout.inputs)
         return has_samples and any(value.contents is None for value in node.outputs)
@@ -309,7 +320,7 @@ def _misuses_batch_size(node: Node, layout: Layout) -> bool:
 
 
 def _is_shape_arithmetic(node: Node) -> bool:
-    """Returns whether the contents of a node's outputs show all that depends on the batch size."""
+    """Returns whether a node only computes on shapes, with outputs that track the batch size."""
     if not node.outputs or node.blocks or any(value.contents is None for value in node.outputs):
         return False
     if node.op.type in _MOVE_ELEMENTS or all(value.is_folded for value in node.outputs):

@@ -1,4 +1,9 @@
-"""Finds one description for values that meet: in a loop variable, a branch's output or a list."""
+"""Merges what is known of several values that flow into one tensor.
+
+That happens to the initial and the updated value of a loop variable, to the results of a
+conditional's branches, and to the elements of a list. The merged value needs one placement and one
+shape that fit them all.
+"""
 
 from collections.abc import Sequence
 
@@ -22,7 +27,7 @@ from tfdist.spmd.program import Value
 
 
 def join(values: Sequence[Value]) -> Value:
-    """Returns what holds for all values, once they are converted to the result's placement.
+    """Returns a value with a common placement, and with the facts that hold for all `values`.
 
     Raises:
         NotPartitionableError: If they are lists whose elements have different placements.
@@ -52,7 +57,7 @@ def join(values: Sequence[Value]) -> Value:
 
 
 def are_alike(first: Value | None, second: Value | None) -> bool:
-    """Returns whether the same is known of two values."""
+    """Returns whether two values have the same placement, shape, contents and list elements."""
     if first is None or second is None:
         return first is second
     return (

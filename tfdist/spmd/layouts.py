@@ -21,7 +21,7 @@ from tfdist.spmd.signature import Layout, Signature
 
 
 def infer_shapes(signature: Signature, inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
-    """Adds to the outputs' shapes what the signature knows, above all where the batch size is."""
+    """Refines the outputs' shapes from a signature, above all to track the batch axis."""
     lengths: dict[Hashable, Dim] = {}
     if signature.blocks is None:
         for labels, value in zip(signature.inputs, inputs, strict=False):
@@ -38,9 +38,12 @@ def infer_shapes(signature: Signature, inputs: Sequence[Value], outputs: Sequenc
 def sharded_layout(
     signature: Signature, inputs: Sequence[Value], *, always_runs: bool
 ) -> Layout | None:
-    """Returns the layout that follows the first input whose sharding the operation can keep.
+    """Returns a layout that keeps an input sharded; None if the signature allows none.
 
-    Only an operation that `always_runs` shows that the batches which it combines have one size.
+    The first input that is sharded on a labeled axis decides the layout.
+
+    An operation that combines two batches proves that they have the same size, so they are merged.
+    That holds only if the operation `always_runs`, and not within a branch.
     """
     for index, value in enumerate(inputs):
         sharding = value.placement
@@ -64,7 +67,7 @@ def sharded_layout(
 
 
 def merge_batches(length: Dim, inputs: Sequence[Value], layout: Layout) -> None:
-    """Records that the axes along which an operation is sharded have one length."""
+    """Merges the batches of a layout's sharded inputs, since their sharded axes have one length."""
     if not isinstance(length, Multiple) or length.factor is None:
         return
     for value, placement in zip(inputs, layout.inputs, strict=True):
@@ -77,8 +80,15 @@ def merge_batches(length: Dim, inputs: Sequence[Value], layout: Layout) -> None:
 def linear_layout(
     groups: Sequence[slice], inputs: Sequence[Value], outputs: Sequence[Value], *, may_grow: bool
 ) -> Layout | None:
-    """Returns a layout that leaves partial sums unreduced, if the operation is linear in them."""
-    if any(output.has_batch_axis for output in outputs):  # soon, shards of it are needed anyway
+    """Returns a layout that runs a linear operation on partial sums; None if there is none.
+
+    That delays the all-reduce: for `a + b`, each replica adds its terms of `a` and `b`, and only
+    the result is reduced. `groups` are the groups of inputs in which the operation is linear.
+    Unless `may_grow` is set, the result must be no larger than those inputs, since it would cost
+    more to reduce.
+    """
+    # A result with a batch axis will soon be sharded, which needs the reduced sum anyway.
+    if any(output.has_batch_axis for output in outputs):
         return None
     for group in groups:
         terms = [value for value in inputs[group] if _is_unreduced(value)]
@@ -101,7 +111,11 @@ def linear_layout(
 
 
 def can_hold_replicated(partial: Placement) -> bool:
-    """Returns whether replica 0 counts in a sum, so that it can hold a replicated term."""
+    """Returns whether a replicated tensor can be added to a partial sum, as a term on replica 0.
+
+    That needs replica 0 to count in the sum, which it does only if it has samples. Replica 0 always
+    has samples of an input batch, but other batches may be empty.
+    """
     batch = batch_of(partial)
     return batch is None or batch.root.is_input
 
@@ -120,12 +134,15 @@ def _is_smaller(first: Value, second: Value) -> bool:
 
 
 def replicated_layout(inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
-    """Returns the layout that is right for every operation."""
+    """Returns the layout that replicates all inputs and outputs, which is always correct."""
     return Layout([REPLICATED] * len(inputs), [REPLICATED] * len(outputs))
 
 
 def keep_per_replica(layout: Layout, inputs: Sequence[Value]) -> None:
-    """Lets per-replica values stand in for replicated ones; what they enter is per-replica too."""
+    """Changes a layout to accept per-replica inputs where it asks for replicated ones.
+
+    If there is such an input, the layout's replicated outputs become per-replica too.
+    """
     for index, value in enumerate(inputs):
         if value.placement == PER_REPLICA and layout.inputs[index] == REPLICATED:
             layout.inputs[index] = PER_REPLICA

@@ -1,4 +1,9 @@
-"""Builds the selections, lookups and scatters that `positions` has placed on shards."""
+"""Builds the selections, lookups and scatters that `positions` has planned to run on shards.
+
+Positions count from the start of the global batch, so each replica subtracts the start of its shard
+before it indexes. A selection is the batch of rows that a mask selects. A replica that selects no
+rows computes on a dummy row; see `resharding`.
+"""
 
 from typing import cast
 
@@ -82,7 +87,10 @@ def scatter(resharder: Resharder, node: Node, layout: Layout, inputs: list[Local
 
 
 def mean_terms(resharder: Resharder, terms: Locals, selection: Batch) -> Locals:
-    """Drops a dummy's term from a mean over a selection, which is NaN if nothing is selected."""
+    """Zeroes the terms that dummies contribute to a mean over a selection.
+
+    If no replica has selected anything, the terms become NaN, as the mean of no rows is.
+    """
     has_rows = resharder.shards[selection].total > 0
     terms = resharder.mask(terms, selection)
     return resharder.map(lambda _, term: term / tf.cast(has_rows, term.dtype), terms)
@@ -91,7 +99,10 @@ def mean_terms(resharder: Resharder, terms: Locals, selection: Batch) -> Locals:
 def _to_local(
     resharder: Resharder, node: Node, replica: int, indices: tf.Tensor, num_rows: Number
 ) -> tf.Tensor:
-    """Counts positions from the start of a shard of `num_rows`, without a selection's dummy."""
+    """Converts global positions to positions within a replica's shard of `num_rows` rows.
+
+    If the positions are a selection, its dummy is dropped.
+    """
     layout = node.layouts[0]
     index_input = INDEX_INPUTS[node.op.type]
     start = _first_row(resharder, cast(Batch, layout.batch), replica, num_rows)
@@ -99,7 +110,8 @@ def _to_local(
     has_samples = resharder.shards[batch].counts[replica] > 0
     if batch.is_selection:
         indices = empty_unless(has_samples, indices)
-    # Any other dummy has the positions of the first sample.
+    # A dummy outside of a selection has the positions of the batch's first sample, so it needs no
+    # shift.
     indices = _shifted(indices, -start * tf.cast(has_samples, tf.int32))
 
     length = node.inputs[index_input].indexed_length
@@ -111,9 +123,9 @@ def _to_local(
 
 
 def _with_selected_dummy(resharder: Resharder, rows: Locals, selection: Batch) -> Locals:
-    """Gives replicas that selected nothing a copy of the first selected row.
+    """Gives each replica that has selected nothing a copy of the first selected row, as its dummy.
 
-    Their own rows were masked out for a reason, such as a label of -100.
+    The replica's own rows cannot serve, since they may be invalid, as with a label of -100.
     """
 
     def candidate(replica: int, own: tf.Tensor) -> tf.Tensor:

@@ -1,11 +1,13 @@
 """Determines whether a layer's loss is a mean or a sum over the samples.
 
-The mean of a shard or micro-batch counts by its fraction of the batch, and its sum counts in full.
-No weighting recovers other losses, such as the square of a mean.
+The losses of shards or microbatches must add up to the loss of the whole batch. So a mean is
+weighted by its shard's fraction of the batch, while a sum counts in full. No weighting is right for
+other losses, such as the square of a mean.
 
-The analysis reads a traced training pass. It assumes that the activations of layers are
-computed per sample. From there to the loss every operation needs a rule, or the result is unknown.
-The sharding rules follow the samples up to their reduction, and this module takes over from there.
+The analysis reads a traced training pass, and assumes that layers compute their activations per
+sample. Every operation from there to the loss needs a rule, or the result is unknown. The sharding
+rules follow the samples up to their reduction, and this module follows the reduced value from
+there.
 """
 
 import enum

@@ -1,4 +1,8 @@
-"""Identity operations by which code that is being traced instructs the partitioner."""
+"""Markers: identity operations with which traced code gives instructions to the partitioner.
+
+The partitioner sees only the graph. So code that needs special treatment, such as per-replica batch
+normalization, passes a tensor through a marker, which `propagation` recognizes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from tfdist.spmd.signature import Layout
 
 
 class Callback(Protocol):
-    """Python code that is written for replicas, and so runs when the graph is rebuilt."""
+    """Python code that needs the replicas' tensors, so it runs in the builder, not when traced."""
 
     has_effect: bool
     """Whether it runs even if nothing uses its outputs."""
@@ -40,14 +44,15 @@ class Deferred(Marker):
 
 
 class Seed(Marker):
-    """Marks a seed that replicas may vary, if each draws only for its own samples."""
+    """Marks a seed that may differ between replicas, where each draws only for its own samples."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class LocalMean(Marker):
-    """Marks a mean over the batch that each replica takes over its own samples instead.
+    """Marks a mean over the batch that each replica should take over its own samples instead.
 
-    The operation is its own transpose, so its gradient is marked too, and names the `forward` mark.
+    The gradient of that mean needs the same treatment, so it is marked too. In the gradient's
+    marker, `forward` is the marker of the mean.
     """
 
     forward: LocalMean | None = None
@@ -55,7 +60,10 @@ class LocalMean(Marker):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class SameSharding(Marker):
-    """Marks a tensor, or with `forward` its gradient, which is converted to the same sharding."""
+    """Marks a tensor and its gradient, so that the gradient is sharded like the tensor.
+
+    In the gradient's marker, `forward` is the marker of the tensor.
+    """
 
     forward: SameSharding | None = None
 
@@ -85,7 +93,10 @@ def with_sharded_gradient(tensor: tf.Tensor) -> tf.Tensor:
 
 
 def replicated(tensor: tf.Tensor) -> tf.Tensor:
-    """Has a sum reduced here, and its gradient too, rather than each of its parts later."""
+    """Has a partial sum all-reduced at this point, and its gradient too.
+
+    Otherwise each part that is later taken from the tensor would be reduced separately.
+    """
     return _mark_both_passes(tensor, Replicated(), Replicated())
 
 

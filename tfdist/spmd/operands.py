@@ -1,4 +1,4 @@
-"""An operation together with what is known of its inputs, as rules see it."""
+"""The view that a sharding rule has of an operation: its attributes, and facts about its inputs."""
 
 from collections.abc import Sequence
 from typing import cast
@@ -10,11 +10,11 @@ from tfdist.spmd.placement import Dim, Shape, Sharded
 from tfdist.spmd.program import Value
 
 MAX_CONTENTS = 64
-"""Integer tensors up to this size are followed element by element."""
+"""The largest number of elements of an integer tensor whose contents are tracked."""
 
 
 class UnknownError(Exception):
-    """A rule has asked for something that is not static, so it does not apply."""
+    """Raised when a rule needs something that is not known statically. The rule is then skipped."""
 
 
 class Operands:
@@ -61,7 +61,7 @@ class Operands:
         return integers(self.sizes(index))
 
     def axes(self, index: int, rank: int) -> list[int]:
-        """Returns the axes that an input names, counted from 0."""
+        """Returns the axes that an input names, with negative axes made non-negative."""
         return [axis % max(rank, 1) for axis in self.constants(index)]
 
 

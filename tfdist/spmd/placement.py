@@ -1,4 +1,11 @@
-"""How the replicas' tensors make up a tensor of the global batch, and lengths that depend on it."""
+"""Placements: how the replicas' local tensors relate to a tensor of the global batch.
+
+For example, a batch of images is `Sharded`, a weight is `Replicated`, and a sum over the samples is
+`Partial` until it is all-reduced.
+
+The batch size is often unknown when a graph is planned. So this module also has symbolic lengths,
+such as 3 times the batch size, and the arithmetic on them.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +16,17 @@ from typing import TypeAlias
 
 
 class Batch:
-    """A number of samples that is divided among the replicas.
+    """A set of samples that is divided among the replicas.
 
-    A step may have several, as with zipped datasets. Two compare equal once `merge` has recorded
-    that the program requires their sizes to be equal.
+    A step may have several batches, as with zipped datasets. Two batches compare equal once `merge`
+    has recorded that the program requires their sizes to be equal.
 
     Attributes:
         number: The order of creation.
         size: The global size, if it is static.
-        is_input: Whether the input pipeline has divided it. Other batches may be empty.
-        is_selection: Whether a mask has selected it. It is divided unevenly, and never merged.
+        is_input: Whether the batch comes from the input pipeline. Any other batch may be empty.
+        is_selection: Whether the batch consists of the rows that a mask selects. Such a batch is
+            divided unevenly, and never merged.
     """
 
     def __init__(
@@ -57,14 +65,14 @@ class Batch:
 
 @dataclasses.dataclass(frozen=True)
 class Multiple:
-    """A length that is `factor` times the size of a batch; None if the factor is dynamic."""
+    """A length that is `factor` times the size of a batch. `factor` is None if it is dynamic."""
 
     batch: Batch
     factor: int | None = 1
 
 
 Dim: TypeAlias = int | Multiple | None
-"""What is known of a length, or of another integer."""
+"""What is known of a length or another integer: its value, a `Multiple`, or nothing (None)."""
 Shape: TypeAlias = tuple[Dim, ...]
 
 
@@ -75,10 +83,11 @@ class Replicated:
 
 @dataclasses.dataclass(frozen=True)
 class Sharded:
-    """Each replica has the part of an axis that belongs to its samples.
+    """Each replica has the part of one axis that belongs to its samples.
 
-    The axis factors into (blocks, samples, rows of a sample). There are several blocks after
-    batches were concatenated, such as a GAN's real and generated images.
+    The axis is laid out as (blocks, samples, rows per sample). Concatenating batches gives several
+    blocks. For example, a GAN's real and generated images are two blocks, and a replica holds its
+    samples of each.
     """
 
     axis: int
@@ -88,10 +97,10 @@ class Sharded:
 
 @dataclasses.dataclass(frozen=True)
 class Partial:
-    """The global tensor is a reduction of the replicas' tensors.
+    """The global tensor is a reduction, such as the sum, of the replicas' tensors.
 
-    Replicas without samples of `batch` have computed on a dummy, and are left out. Without a batch,
-    all replicas count.
+    A replica that has no samples of `batch` has computed on a dummy sample, so its tensor is left
+    out. If `batch` is None, all replicas count.
     """
 
     batch: Batch | None
@@ -110,7 +119,7 @@ SUMMED = Partial(None)
 
 
 class NotPartitionableError(Exception):
-    """A value would have to be gathered and cannot be, so the graph needs the whole batch."""
+    """Raised if a graph cannot be partitioned, so that every replica must run the whole batch."""
 
 
 def is_sum(placement: Placement) -> bool:

@@ -28,12 +28,12 @@ from tfdist.spmd.scheduling import communicates, Scheduler, walk
 
 @dataclasses.dataclass(frozen=True)
 class Gather:
-    """A tensor with all samples that every replica receives.
+    """A tensor that the plan sends to every replica in full, described for reports.
 
     Attributes:
-        operation: The type of the first operation that needs it.
+        operation: The type of the first operation that needs the whole tensor.
         line: The user's line that created that operation.
-        scope: Its name scope, which names its layer.
+        scope: That operation's name scope, which shows its layer.
     """
 
     operation: str
@@ -43,7 +43,7 @@ class Gather:
     scope: str = ""
 
     def num_bytes(self, batch_size: int | None) -> float:
-        """Returns its size for a global batch; infinite if that is not known."""
+        """Returns the tensor's size for a global batch size; infinite if it is not known."""
         if self.shape is None or self.dtype == tf.string:
             return math.inf
         size: float = self.dtype.size
@@ -88,9 +88,10 @@ class Plan:
         block: The nodes to build. Its inputs differ from `inputs` if the whole batch is gathered.
         results: The placement in which each output is returned.
         gathers: The tensors that are gathered, in program order.
-        rules: The operation types whose rules it relies on.
+        rules: The operation types whose sharding rules the plan relies on.
         graphs: The graph and all that it calls.
-        fallback_reason: Why every replica runs the graph on the whole batch; empty if none does.
+        fallback_reason: Why every replica runs the graph on the whole batch; empty if the graph is
+            partitioned.
     """
 
     inputs: list[Value]
@@ -103,7 +104,10 @@ class Plan:
 
     @property
     def sharded_fraction(self) -> float:
-        """The part of the products, convolutions and lookups on samples that runs on shards."""
+        """The fraction of the costly operations on samples that run on shards.
+
+        Costly operations are matrix products, convolutions, embedding lookups and the like.
+        """
         if self.fallback_reason:
             return 0.0
         are_sharded = []
@@ -117,7 +121,10 @@ class Plan:
 
     @property
     def constants(self) -> set[int]:
-        """The constants that meet the batch axis, and so may stand for a batch size."""
+        """The static lengths that are used with a batch axis, and so may be hard-coded batch sizes.
+
+        For example, the result has 32 if the step adds noise of shape `[32, 100]` to its samples.
+        """
         dims: list[Dim] = []
         for node in walk(self.block):
             pairs = list(zip(node.inputs, node.layouts[0].inputs, strict=True))
@@ -155,7 +162,7 @@ def plan_graph(
         inputs: What the replicas have of each input, captures included.
         result_placement: Chooses the placement in which an output is returned.
         global_randomness: Whether random numbers are always drawn for the global batch.
-        has_own_seeds: Whether the graph's seeds differ between replicas as they are.
+        has_own_seeds: Whether the graph's seeds already differ between replicas.
         shards_selections: Whether the rows that a mask selects may stay on their replicas.
         has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
         fallback_reason: A reason to run on the whole batch, if the caller knows one.
@@ -195,7 +202,7 @@ def plan_graph(
     try:
         num_batches = len(set(batches))
         plan = attempt(fallback_reason)
-        # A gather may have been for want of knowing that two batches have one size.
+        # Plan again if batches were merged: knowing that their sizes are equal may avoid a gather.
         if plan.gathers and len(set(batches)) < num_batches:
             plan = attempt(fallback_reason)
     except NotPartitionableError as error:
@@ -206,7 +213,7 @@ def plan_graph(
 def place_without_collectives(
     op: tf.Operation, inputs: Sequence[Value], index: int
 ) -> Value | None:
-    """Returns one output of an operation; None if replicas must communicate to compute it."""
+    """Describes an operation's output `index`; None if computing that output needs a collective."""
     scheduler = Scheduler(global_randomness=False)
     try:
         block = Propagation([]).block_of_operation(op, inputs)
@@ -229,7 +236,7 @@ def _gathers(uses: Sequence[tuple[Value, Placement]]) -> list[Gather]:
         if isinstance(value.placement, Sharded) or value.has_batch_axis:
             op = value.needed[placement]
             if op is not None:
-                # An identity that needs anything is the marker of a callback.
+                # Only the marker of a callback is an `IdentityN` that needs a gather.
                 operation = "a call" if op.type == "IdentityN" else op.type
                 scope = op.name.rpartition("/")[0]
                 gathers[value] = Gather(operation, user_line(op), value.dtype, value.shape, scope)

@@ -1,13 +1,16 @@
-"""Keeps lookups by position on shards, where each replica's positions lie in its own shard.
+"""Plans lookups and scatters by position so that they stay on shards.
+
+Indexing the batch axis normally needs a gather, since a position may lie in any shard. In these two
+common cases, each replica's positions lie in its own shard:
 
 ```
 tf.boolean_mask(logits, mask)                          positions from `tf.where`
 tf.gather_nd(states, tf.stack([tf.range(n), last], 1))  positions from `tf.range`
 ```
 
-Positions always count within the global batch, so any other use of them stays right. The rows
-that a mask selects form a batch of their own, a selection, which is divided unevenly. This module
-plans these operations, and `local_indexing` builds them.
+Positions always count from the start of the global batch, so any other use of them stays correct.
+The rows that a mask selects form a new batch, called a selection, which is divided unevenly. This
+module plans these operations, and `local_indexing` builds them.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -29,10 +32,10 @@ class SelectionError(Exception):
 
 
 def select(node: Node, earlier: Sequence[Node], batches: list[Batch]) -> list[Value] | None:
-    """Places a `Where` on the shards of its mask, and adds the selection to `batches`.
+    """Places a `Where` on the shards of its mask, and adds the new selection to `batches`.
 
-    Returns the outputs of an `earlier` node with the same mask, if there is one. Labels and logits
-    are masked separately, and must be divided alike.
+    If an `earlier` node has the same mask, this returns that node's outputs for reuse, and
+    otherwise None. Scripts mask labels and logits separately, and both must get the same selection.
     """
     (mask,) = node.inputs
     length = mask.shape[0] if mask.shape else None
@@ -77,7 +80,7 @@ def _are_equal(
 
 
 def track(node: Node) -> None:
-    """Sets `indexed_length` of a node's output, if that holds positions."""
+    """Sets `indexed_length` of a node's output, if the output holds positions in a batch."""
     kind = node.op.type
     if kind != "Range" and kind not in _KEEP_FIRST_COLUMN:
         return
@@ -118,7 +121,8 @@ def place_indexing(node: Node) -> bool:
         is_on_first_axis = kind == "GatherNd" or _first_element(node.inputs[2]) == 0
         rows = data.shape[0]
         if is_on_first_axis and "boolean_mask" in node.op.name and isinstance(rows, Multiple):
-            # Labels and inputs may not have met yet, but a mask must be as long as its tensor.
+            # No operation may have merged these two batches yet, but a mask must be as long as its
+            # tensor.
             if rows.factor == length.factor:
                 length.batch.merge(rows.batch)
         if not is_on_first_axis or data.placement != by_sample or rows != length:
@@ -141,8 +145,9 @@ def place_indexing(node: Node) -> bool:
 def check_selections(node: Node) -> None:
     """Raises `SelectionError` for a node that cannot run on the shards of a selection.
 
-    Combined with an axis of another length, a selection of one row would be broadcast. And the
-    statistics of a replica's selected rows may be those of a dummy.
+    There are three cases. Per-replica statistics might be those of a dummy row. A dynamic number of
+    rows per sample cannot be computed from an empty selection. And where a selection is combined
+    with an axis of another length, a shard of one row would be broadcast by mistake.
     """
     layout = node.layouts[0]
     if layout.batch is not None and layout.batch.is_selection and PER_REPLICA in layout.outputs:
@@ -150,7 +155,7 @@ def check_selections(node: Node) -> None:
     for value in node.outputs:
         for dim in value.shape or ():
             if isinstance(dim, Multiple) and dim.batch.is_selection and dim.factor is None:
-                raise SelectionError  # the rows of a sample cannot be derived from no samples
+                raise SelectionError  # the rows per sample of an empty selection are unknown
     if node.signature is None:
         return
     batches: dict[Hashable, set[Batch | None]] = {}

@@ -1,4 +1,8 @@
-"""A traced graph with its placements: the data that the passes of the partitioner share."""
+"""The partitioner's intermediate representation: a traced graph, annotated with placements.
+
+A `Value` stands for a tensor, a `Node` for an operation, and a `Block` for a graph. Propagation
+creates them, scheduling prunes them, and the builder turns them into operations.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +56,12 @@ class Value:
         dtype: Its dtype.
         shape: Its global shape; None if even the rank is unknown.
         leading_dim: The length of its first axis, if that is known before its rank.
-        placement: What the operation that produces it leaves on the replicas.
-        contents: For a few integers, such as a shape: a `Dim` for each element.
-        broadcast_axes: For the axes that undo a broadcast in a gradient: whether each axis is among
-            them, or None where that is dynamic.
-        indexed_length: For positions, or coordinates that begin with them: the length of the axis
-            that they index, if those of each replica are known to lie in its own shard of it.
+        placement: The placement in which its operation produces it.
+        contents: For a small integer tensor, such as a shape: a `Dim` for each element.
+        broadcast_axes: For the list of axes over which a gradient is summed to undo a broadcast:
+            whether each axis is in the list, or None where that is dynamic.
+        indexed_length: For positions, or coordinates that begin with a position: the length of the
+            axis that they index. Set only if each replica's positions lie in its own shard.
         element: For a tensor list or an optional: what it holds; None while it holds nothing.
         list_length: For a tensor list: its length, if that is a multiple of a batch size.
         declared_shapes: For a tensor list: the element shapes that it may have been created with.
@@ -65,9 +69,9 @@ class Value:
         is_data: Whether it derives from samples or random numbers, and not from weights alone.
         seed_source: The node that computes it from a seed generator's state, if one does.
         linear_source: The node that computes it from other partial sums, if one does.
-        is_reduced: Whether an earlier operation needs its all-reduce anyway.
-        is_unused: Whether it only pads the outputs of a branch.
-        needed: The placements in which it is used, each with the first operation that does.
+        is_reduced: For a partial result: whether an earlier operation already needs it reduced.
+        is_unused: Whether it is a placeholder that only pads the outputs of a branch.
+        needed: The placements in which it is used, each with the first operation that uses it so.
     """
 
     dtype: tf.DType
@@ -94,13 +98,13 @@ class Value:
         return cls(tensor.dtype, static_shape(tensor))
 
     def copy(self) -> Value:
-        """Returns another value of which the same is known."""
+        """Returns a new value with the same facts, but no record of its uses or its producer."""
         return dataclasses.replace(
             self, needed={}, is_reduced=False, seed_source=None, linear_source=None
         )
 
     def refine(self, shape: Shape | None) -> None:
-        """Adds what another description of the shape knows."""
+        """Merges another description of this value's shape into `shape`."""
         if self.shape is None:
             self.shape = shape
         elif shape is not None and shape != self.shape and len(shape) == len(self.shape):
@@ -147,13 +151,13 @@ class Node:
     """An operation of the traced graph.
 
     Attributes:
-        layouts: The ways in which it runs; several if its result is needed in several shardings.
+        layouts: The layouts in which it runs; several if its result is needed in several shardings.
         has_effect: Whether it runs even if nothing uses its outputs.
-        is_estimate: Whether its results are only logged. It then never communicates, and estimates
-            global inputs from the replica's own.
+        is_estimate: Whether its results are only logged. Such a node never communicates; each
+            replica estimates the global inputs from its local tensors.
         attributes: Overrides of the operation's attributes.
-        captured: The values that its blocks use, with their placements.
-        is_joint: Whether its blocks need all local replicas at once.
+        captured: The outer values that its blocks use, with their placements.
+        is_joint: Whether its blocks must be built once for all local replicas, and not for each.
         communicates: Whether its blocks may run a collective.
     """
 

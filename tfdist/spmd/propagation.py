@@ -1,4 +1,8 @@
-"""Propagates placements through a traced graph, from its inputs to its outputs."""
+"""Propagates placements through a traced graph, from its inputs to its outputs.
+
+This is the partitioner's first pass. Each operation starts with the replicated layout, which is
+always correct, and gets a cheaper layout where a rule allows one.
+"""
 
 import contextlib
 from collections.abc import Sequence
@@ -50,7 +54,7 @@ class Propagation:
         has_gathered_inputs: Whether ragged or sparse inputs were gathered before the graph.
 
     Attributes:
-        batches: Those, and the batches into which replicated tensors were divided again.
+        batches: The batches of the inputs, and any that the pass has created since.
         rules: The operation types whose rules were applied.
         graphs: All graphs that were visited.
     """
@@ -100,7 +104,7 @@ class Propagation:
         return [values[id(tensor)] for tensor in graph.outputs]
 
     def values_of(self, graph: tf.Graph, inputs: Sequence[Value]) -> dict[int, Value]:
-        """Propagates through a graph, and returns the value of each of its tensors, by id."""
+        """Propagates through a graph; returns the `Value` of each tensor, by the tensor's `id`."""
         self._nodes = []
         self._depth = 1
         return self._visit_graph(graph, inputs)
@@ -174,7 +178,7 @@ class Propagation:
         self._nodes.append(node)
 
     def _place(self, node: Node) -> None:
-        """Improves on the replicated layout of a node, where that is known to be right."""
+        """Replaces a node's replicated layout by a cheaper one, where that is provably correct."""
         op = node.op
         kind = op.type
         layout = node.layouts[0]
@@ -259,7 +263,10 @@ class Propagation:
         return None
 
     def _divide_first_axis(self, op: tf.Operation, value: Value) -> None:
-        """Declares the first axis of an unsharded value a batch: any axis may be divided."""
+        """Declares the first axis of an unsharded value to be a batch, so that it can be sharded.
+
+        That is correct even if the axis holds no samples, since any axis can be divided.
+        """
         if not value.shape or value.shape[0] in (0, 1):
             return
         size = value.shape[0] if isinstance(value.shape[0], int) else None
@@ -271,7 +278,8 @@ class Propagation:
             inputs = [] if size else [value]
             layout = Layout([value.placement] * len(inputs), [], batch)
             node = Node(op, inputs, [], [layout], Kind.NEW_BATCH, has_effect=True)
-            # With a static size, the operations before it may come to run on shards too.
+            # A batch of static size is declared first, so that earlier operations can run on its
+            # shards too.
             self._nodes.insert(0 if size else len(self._nodes), node)
         value.shape = (Multiple(batch), *value.shape[1:])
 
@@ -283,18 +291,22 @@ class Propagation:
         if effects.is_logging(node.op):
             layout.inputs = [p if isinstance(p, Sharded) else REPLICATED for p in layout.inputs]
         else:
-            # What holds for all samples holds for those of each replica.
+            # A condition holds for all samples if it holds for each replica's samples, so an `All`
+            # needs no reduction.
             condition = layout.inputs[0]
             if not (isinstance(condition, Partial) and condition.reduction == "All"):
                 layout.inputs[0] = REPLICATED
 
     def _place_on_sum(self, node: Node) -> None:
-        """Places an operation on metric state, of which each replica's copy is a partial sum."""
+        """Places an operation on a summed variable, such as a metric's state.
+
+        Each replica's copy of such a variable is one term of its value.
+        """
         if node.op.type == "ReadVariableOp":
             node.kind = Kind.READ_SUM
             node.layouts[0].outputs = [SUMMED]
-            # The step publishes the total anyway. A result that is computed from partial sums
-            # would need another all-reduce.
+            # The step all-reduces the variable anyway, so use that total. Computing on the partial
+            # sums would need a second all-reduce for the result.
             node.outputs[0].is_reduced = self._depth == 1 and not effects.is_assigned(node.op)
         elif node.op.type in ASSIGNMENTS:
             node.kind = Kind.WRITE_LOCAL
@@ -386,7 +398,10 @@ class Propagation:
     def _with_blocks(
         self, op: tf.Operation, predicate: list[Value], arguments: list[Value], kind: Kind
     ) -> list[Value]:
-        """Places a conditional or a call. A predicate is replicated, so all take one branch."""
+        """Places a conditional or a compiled call.
+
+        A conditional's predicate is replicated, so that all replicas take the same branch.
+        """
         graphs = called_graphs(op)
         choice = predicate[0].contents if op.type.endswith("If") else None
         if choice is not None and choice.ndim == 0 and isinstance(choice.item(), int):
@@ -429,7 +444,8 @@ class Propagation:
                 break
             carried = following
             if number < _MAX_ROUNDS // 3 and any(value.dtype != tf.variant for value in changed):
-                # A list keeps the placement of its first write, so it waits for the tensors.
+                # A list keeps the placement of its first write, so reset lists until the placements
+                # of the tensors are stable.
                 for value, start in zip(carried, initial, strict=True):
                     value.element = start.element
         else:
@@ -450,9 +466,10 @@ class Propagation:
 
 
 def _makes_rows_dense(node: Node) -> bool:
-    """Returns whether a node pads or pools ragged or sparse rows, in the forward pass.
+    """Returns whether a node of the forward pass pads or pools ragged or sparse rows.
 
-    The next costly operation may see them flattened, which is too late to find the samples.
+    Its result has one row per sample, and should be sharded at once. By the next costly operation
+    it may be flattened, and the samples could no longer be found.
     """
     op = node.op
     is_pooling = op.type.startswith("UnsortedSegment") and "RaggedReduce" in op.name

@@ -1,7 +1,7 @@
 """Converts the local replicas' tensors from one placement to another.
 
-Every replica computes on at least one sample, since many kernels fail on none. A replica whose
-shard is empty holds a dummy, which is dropped from gathers and masked in sums.
+Many kernels fail on an empty batch, so every replica computes on at least one sample. A replica
+whose shard is empty holds a dummy sample, which is dropped from gathers and zeroed in sums.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _REDUCTIONS = {
 
 
 class Mesh(Protocol):
-    """The replicas of one rank, and their collectives with all others."""
+    """This rank's replicas, and the collectives that connect them to all other replicas."""
 
     @property
     def devices(self) -> Sequence[str]:
@@ -44,7 +44,7 @@ class Mesh(Protocol):
         """The number of all replicas."""
 
     def seed_offset(self, replica: int) -> int:
-        """Returns what a local replica adds to a seed, for a random stream of its own."""
+        """Returns what a local replica adds to a seed, to get a separate random stream."""
 
     def bounds(self, total: Number, replica: int) -> tuple[Number, Number]:
         """Returns the start and the end of a local replica's shard of `total` samples."""
@@ -58,13 +58,13 @@ class Mesh(Protocol):
 
 @dataclasses.dataclass
 class Shards:
-    """How a batch is divided.
+    """How a batch is divided among the local replicas.
 
     Attributes:
         total: Its global size.
         counts: Each local replica's number of samples.
-        lengths: Those numbers with a dummy sample counted.
-        starts: Where each local replica's samples begin, unless the batch is divided evenly.
+        lengths: The length of each local replica's tensors: its count, or 1 if it holds a dummy.
+        starts: Where each local replica's samples begin; None if the batch is divided evenly.
     """
 
     total: Number
@@ -87,12 +87,12 @@ def length_of(tensor: tf.Tensor, axis: int = 0) -> Number:
 
 
 def at_least_one(count: Number) -> Number:
-    """Returns a number of samples with the dummy counted."""
+    """Returns a shard's length for a number of samples; an empty shard holds one dummy."""
     return max(count, 1) if isinstance(count, int) else tf.maximum(count, 1)
 
 
 def with_dummy(tensor: tf.Tensor, axis: int = 0, length: Number = 1) -> tf.Tensor:
-    """Pads an axis that is empty to a length, with values that most kernels accept."""
+    """Pads an empty axis to `length` with dummy values; returns a non-empty tensor unchanged."""
     if tensor.shape[axis]:
         return tensor
     shape = tf.shape(tensor)
@@ -128,7 +128,7 @@ class Resharder:
         self._shares: dict[tuple[tf.Graph, Batch, int, tf.DType], tf.Tensor] = {}
 
     def map(self, function: Callable[..., tf.Tensor], *arguments: Locals) -> Locals:
-        """Calls `function(replica, *its arguments)` on the device of each replica."""
+        """Calls `function(replica, *tensors)` on each replica's device, with its tensors."""
         if len(self.mesh.devices) == 1:  # the builder has entered its scope
             return [function(0, *(argument[0] for argument in arguments))]
         results = []
@@ -183,8 +183,8 @@ class Resharder:
         return tf.TensorShape(dims)
 
     def share(self, batch: Batch, replica: int, dtype: tf.DType) -> tf.Tensor:
-        """Returns a replica's fraction of a batch, with a dummy counted so that it is not 0."""
-        # Under XLA a shared tensor would have to pass between segments, so each use has its own.
+        """Returns a replica's fraction of a batch. A dummy counts as a sample, so it is never 0."""
+        # Do not cache under XLA, where a cached tensor would have to pass between segments.
         if is_compiled():
             return self._share(batch, replica, dtype)
         key = (tf.compat.v1.get_default_graph(), batch, replica, dtype)
@@ -206,7 +206,7 @@ class Resharder:
         return self.map(lambda replica, tensor: _zero_unless(counts[replica] > 0, tensor), tensors)
 
     def extrapolate(self, tensors: Locals, placement: Placement) -> Locals:
-        """Estimates a sum from each replica's own samples; other values stay as they are."""
+        """Estimates a global sum from each replica's term; returns other placements unchanged."""
         batch = batch_of(placement)
         if batch is None or not is_sum(placement) or not tensors[0].dtype.is_floating:
             return tensors
@@ -224,7 +224,11 @@ class Resharder:
         return self.map(repeated, tensors)
 
     def to_partial(self, tensors: Locals, batch: Batch | None) -> Locals:
-        """Splits a replicated tensor into terms: by the shares of a batch, or all on replica 0."""
+        """Splits a replicated tensor into terms that sum to it.
+
+        With a `batch`, each replica's term is proportional to its fraction of that batch. Without
+        one, replica 0 gets the whole tensor, and the other replicas get zeros.
+        """
 
         def term(replica: int, tensor: tf.Tensor) -> tf.Tensor:
             if batch is None:
@@ -285,7 +289,7 @@ class Resharder:
         return self.map(restore)
 
     def reduce(self, tensors: Locals, partial: Partial) -> Locals:
-        """Completes a reduction other than a sum."""
+        """Completes a partial reduction other than a sum, such as a maximum, by an all-gather."""
         sent = self.map(lambda _, tensor: tensor[None], tensors)
         if partial.batch is not None:
             sent = self.without_dummy(sent, partial.batch)
@@ -295,8 +299,9 @@ class Resharder:
     def broadcast(self, tensor: tf.Tensor, shape: tf.TensorShape) -> Locals:
         """Gives every replica the last rank's tensor, whose shape may differ from this rank's.
 
-        The last shard shrinks whenever an even batch does. That rank therefore retraces when one
-        process would, which restarts the streams of seeded `tf.random` operations.
+        The last rank is chosen for seeded `tf.random` operations, whose streams restart when a step
+        is retraced. Its shard shrinks whenever an evenly divided batch shrinks, so it retraces when
+        one process would.
         """
 
         def from_last(vector: tf.Tensor) -> tf.Tensor:
@@ -311,7 +316,7 @@ class Resharder:
 
 
 def empty_unless(condition: bool | tf.Tensor, tensor: tf.Tensor) -> tf.Tensor:
-    """Returns a tensor, or none of its rows."""
+    """Returns the tensor if the condition holds, and otherwise a slice of it with no rows."""
     if condition is True:
         return tensor
     with on_host():

@@ -1,7 +1,7 @@
 """Works backward from a graph's results to find which values are needed, in which placements.
 
-Nodes that nothing needs are dropped, and their collectives with them. A replicated value of which
-only shards are needed is computed on shards in the first place, such as a dropout mask.
+Nodes that nothing needs are dropped, along with their collectives. If only shards of a replicated
+value are needed, as of a dropout mask, each replica computes only its shard.
 """
 
 import tensorflow as tf
@@ -33,7 +33,7 @@ class Scheduler:
 
     Args:
         global_randomness: Whether random numbers are always drawn for the global batch.
-        has_own_seeds: Whether the graph's seeds differ between replicas as they are.
+        has_own_seeds: Whether the graph's seeds already differ between replicas.
 
     Attributes:
         uses: Each use of a value, from the last to the first.
@@ -45,7 +45,7 @@ class Scheduler:
         self.uses: list[tuple[Value, Placement]] = []
 
     def need(self, value: Value, placement: Placement, op: tf.Operation | None) -> None:
-        """Records that an operation, or else the caller of the graph, uses a value."""
+        """Records that `op` uses a value in a placement. `op` is None for the graph's caller."""
         if value.is_folded:
             return
         if value.is_unused:
@@ -137,7 +137,11 @@ class Scheduler:
 
 
 def _as_captured(value: Value, placement: Placement) -> Placement:
-    """Leaves a slice that may fail to the branch, whose condition may guard against that."""
+    """Returns the placement in which a loop or branch captures an outer value.
+
+    A value that may be too short to slice is captured whole, and sliced inside the block. The
+    block's condition may be what guards against that length.
+    """
     is_converted = value.placement not in (placement, PER_REPLICA)
     if is_converted and isinstance(placement, Sharded) and not can_slice(value, placement):
         return REPLICATED

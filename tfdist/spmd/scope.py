@@ -1,4 +1,4 @@
-"""The local tensors that stand for the values of a plan, within one graph."""
+"""Holds the local replicas' tensors for the values of a plan, while one graph is being built."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ from tfdist.spmd.scheduling import communicates
 
 
 class Scope:
-    """Holds the tensors of values, and converts each to another placement when first asked.
+    """Holds each value's tensors, and converts them to another placement on first request.
 
-    A sum is all-reduced as late as possible, together with all others that will be needed.
+    A partial sum is all-reduced as late as possible, in one call with all other pending sums that
+    need an all-reduce.
     """
 
     def __init__(self, resharder: Resharder) -> None:
@@ -62,7 +63,11 @@ class Scope:
         return self._tensors[value, placement]
 
     def estimate(self, value: Value, placement: Placement) -> Locals:
-        """Returns a value in a placement without communicating, as far as each replica knows it."""
+        """Returns an estimate of a value in a placement, without communicating.
+
+        It serves values that are only logged. A sum is extrapolated from the replica's term, and a
+        shard is repeated to the global shape.
+        """
         source = value.placement
         if source == REPLICATED or (isinstance(source, Sharded) and source == placement):
             return self.get(value, placement)
@@ -70,7 +75,8 @@ class Scope:
         if self.has(value, REPLICATED):
             tensors = self.get(value, REPLICATED)
         elif node and all(v.is_folded or self.has(v, v.placement) for v in node.inputs):
-            # Of a loss with a regularizer, only the part from the samples is extrapolated.
+            # Estimate each operand, so that a regularizer in a loss is not extrapolated with the
+            # samples' part.
             operands = [self.estimate(operand, REPLICATED) for operand in node.inputs]
             tensors = self._resharder.map(
                 lambda _, *own: create_like(node.op, own, node.attributes).outputs[0], *operands
@@ -84,7 +90,10 @@ class Scope:
         return self.get(stand_in, placement)
 
     def local_sizes(self, value: Value, positions: Sequence[int], batch: Batch) -> Locals:
-        """Returns a global shape with some elements scaled from a batch to each replica's shard."""
+        """Returns a shape for each replica, with the elements at `positions` scaled to its shard.
+
+        For example, the target shape `[batch, 10]` of a reshape becomes `[shard, 10]`.
+        """
         contents = value.contents
         if contents is None:
             contents = np.full(integers(value.shape or ()), None, object)
@@ -136,8 +145,9 @@ class Scope:
         if target == SUMMED and is_sum(source):
             return resharder.mask(self._tensors[value, source], batch_of(source))
         if isinstance(target, Partial):
-            # A regularizer's gradient is spread by shares, so that each replica's gradient stays an
-            # estimate of the whole, as local clipping needs. That would round a count.
+            # Spread a regularizer's gradient by the replicas' shares, so that each replica's
+            # gradient stays an estimate of the whole, as local clipping needs. Other values go to
+            # replica 0, since spreading would round a count.
             consumer = value.needed.get(target)
             is_spread = getattr(consumer, "type", "") == "AddN" and value.dtype == tf.float32
             batch = target.batch if is_spread and value.shape != () else None
@@ -165,9 +175,10 @@ class Scope:
             self.store(value, REPLICATED, totals)
 
     def _with_common_shape(self, value: Value) -> Locals:
-        """Returns the terms of a sum with only the static shape that all ranks know.
+        """Returns the terms of a sum, with only the static shape that all ranks know.
 
-        Buckets are laid out by static shapes, and a rank may have been traced with more of them.
+        All-reduce buckets are laid out by static shapes, so ranks must agree on them. One rank's
+        trace may know more static lengths than another's.
         """
         terms = self.get(value, SUMMED)
         shape = self._resharder.static_shape(value, SUMMED, 0)

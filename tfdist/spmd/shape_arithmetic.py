@@ -1,7 +1,9 @@
-"""Evaluates computations on shapes symbolically, to find the elements that count samples.
+"""Evaluates computations on shapes symbolically, to find which elements hold the batch size.
 
-`tf.shape` always means the global shape. Knowing that an element is a multiple of the batch size
-lets a reshape run on a shard, and spares running the arithmetic at all.
+In a partitioned graph, `tf.shape` still means the global shape. So
+`tf.reshape(x, [tf.shape(x)[0], 10])` can run on a shard only if its first size is known to be the
+batch size, which is then replaced by the shard's size. Arithmetic whose result is fully known need
+not run at all.
 """
 
 import operator
@@ -225,7 +227,8 @@ def _broadcast_args(op: Operands) -> list[object]:
 def _broadcast_gradient_args(op: Operands, outputs: Sequence[Value]) -> None:
     """Finds the axes over which each operand's gradient is summed.
 
-    The result may differ from TensorFlow's in axes of length 1, which the reshape after it hides.
+    The result may differ from TensorFlow's in axes of length 1. That is harmless, since the sum is
+    reshaped afterwards.
     """
     shapes = _aligned_shapes(op)
     for output, own, other in zip(outputs, shapes, shapes[::-1], strict=True):

@@ -28,7 +28,8 @@ class Layout:
         inputs: The placement that each input is converted to.
         outputs: The resulting placements.
         batch: The batch along which the operation is sharded, if it is.
-        local_sizes: For inputs that are shapes: the elements to scale from the batch to the shard.
+        local_sizes: For each input that is a shape, by index: the elements to scale from the
+            batch's size to the shard's.
     """
 
     inputs: list[Placement]
@@ -42,18 +43,20 @@ class Signature:
     """The axis labels of one operation.
 
     Attributes:
-        inputs: The labels of each input; those left out at the end have none.
+        inputs: The labels of each input. Trailing inputs may be omitted, and are never sharded.
         outputs: The labels of each output.
         sizes: For inputs that are shapes: the label of each element.
         shape: The shape of the outputs, where it does not follow from equal labels.
         reduction: What combines the shards of an output that lacks the label: "Sum", "Mean", "Max",
             "Min", "Prod", "All" or "Any"; "PerReplica" if nothing does.
-        blocks: Set if the operation changes the length of the sharded axis: the number of blocks of
-            the outputs. Such a signature holds only for the inputs' present placements.
+        blocks: The number of blocks (see `Sharded`) of the outputs. Set only if the operation
+            changes the length of the sharded axis; the signature then holds only for the inputs'
+            current placements.
         is_costly: Whether replicated inputs are worth sharding again for this operation.
-        is_random: Whether a shard gets other numbers than the same part of a global draw.
+        is_random: Whether the operation draws random numbers, so that a shard's numbers differ from
+            the same part of a global draw.
         keeps_dims: Whether the operation must run with `keep_dims`.
-        needs_check: Whether only a check at run time shows that samples stay apart.
+        needs_check: Whether a run-time check is needed that the operation does not mix samples.
         has_statistics: Whether a shard is normalized by its own statistics, and not the batch's.
     """
 
