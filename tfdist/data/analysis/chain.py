@@ -1,6 +1,7 @@
-"""Introspection of a `tf.data` pipeline.
+"""Inspects a `tf.data` pipeline: its transformations, their functions, and their side effects.
 
-It finds the transformations and their functions, and what is known of them.
+tf.data has no public interface for this, so the module reads private attributes of datasets.
+`read_chain` turns a pipeline into the tree of nodes that sharding and splitting work on.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def effects_of(dataset: tf.data.Dataset) -> set[Effect]:
 
 
 def has_state(dataset: tf.data.Dataset) -> bool:
-    """Returns whether functions in a pipeline draw random numbers, or call Python."""
+    """Returns whether any function in a pipeline is impure, as with random numbers or Python."""
     return bool(effects_of(dataset))
 
 
@@ -199,7 +200,10 @@ def _may_vary(dataset: tf.data.Dataset) -> bool:
 
 
 def holds_datasets(dataset: tf.data.Dataset) -> bool:
-    """Returns whether a transformation holds variants: perhaps datasets that `sources` misses."""
+    """Returns whether a transformation holds variant tensors, which may be nested datasets.
+
+    `sources` does not find such datasets.
+    """
     return any(tensor.dtype == tf.variant for tensor in held_tensors(dataset))
 
 
@@ -225,7 +229,10 @@ def graphs_of(dataset: tf.data.Dataset) -> list[tf.Graph]:
 
 
 def traced(wrapper: StructuredFunctionWrapper) -> tf.types.experimental.ConcreteFunction:
-    """Returns the function of a transformation as the script has written it; see `unseeded`."""
+    """Returns a transformation's function as the script has written it.
+
+    tf.data may be running a copy with other random operations; see `randomness.unseeded`.
+    """
     return FunctionInfo.as_written.get(wrapper, wrapper.function)
 
 
@@ -247,8 +254,9 @@ def read_chain(
 ) -> Node:
     """Returns the pipeline as a tree of nodes.
 
-    Elements are batches downstream of the transformation that batches. With `may_draw`, random
-    numbers keep a `map` from being sharded only if they are reproducible.
+    `is_batched` says whether the elements of `dataset` are batches. Without `may_draw`, any random
+    number keeps a `map` from being sharded. With `may_draw`, only reproducible random numbers do,
+    since sharding would change them.
     """
     kind = kind_of(dataset)
     inputs = dataset._inputs()
@@ -319,7 +327,7 @@ def _why_impure(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
     if impurity is None:
         return None
     if may_draw and impurity.effect is Effect.MODIFIES_STATE:
-        # The state is no generator's, so `num_parallel_calls` would not help.
+        # The state is not a random generator's, so `num_parallel_calls` would not help.
         return Reason(Unsharded.FUNCTION, str(impurity))
     return Reason(_IMPURE.get(impurity.effect, Unsharded.FUNCTION), str(impurity))
 
@@ -368,7 +376,7 @@ def _computation(dataset: tf.data.Dataset) -> list[object]:
 
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """Returns the input of `batch`, if `unbatch` would restore exactly that; else empty."""
+    """Returns the input of a `batch` whose samples `unbatch` would restore exactly; else []."""
     while kind_of(batches) in ("prefetch", "options", "restructured"):
         if kind_of(batches) == "restructured":
             # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.
@@ -418,7 +426,8 @@ def _element_bytes(spec: object) -> int | None:
 def call_mapped(dataset: tf.data.Dataset, element: object, stream: int | None = None) -> object:
     """Calls the traced function of a `map` or `filter` on an element of its input.
 
-    With a `stream`, it draws the random numbers of that rank.
+    If `stream` is given, the function draws from the random stream with that number, which is
+    usually a rank.
     """
     wrapper = dataset._predicate if kind_of(dataset) == "filter" else dataset._map_func
     return call_traced(wrapper, element, stream)

@@ -11,16 +11,16 @@ from tfdist.data.tfrecords.files import Index
 
 
 class DatasetInfo(Record):
-    """What tfdist knows of a dataset, and the datasets that it has derived from it."""
+    """What tfdist knows of a dataset, and the datasets that it has derived from that dataset."""
 
     ramp = Field[Ramp]()
     """The variable batch size of a `rampable` dataset."""
     index = Field[Index]()
-    """The files and offsets of the `records` that begin with this source."""
+    """For the source of a `records` dataset: its files and the offsets of their records."""
     reads_records = Field[bool](False)
     """Whether this is the `map` with which `records` ends."""
     original = Field[tf.data.Dataset]()
-    """The user's dataset that it replaces."""
+    """For a rebuilt shuffle: the user's shuffle that it replaces."""
     resource = Field[tf.Tensor]()
     """The handle of its seed generator or cache; None if it has neither."""
     facts = Field[Mapping[str, object]]()
@@ -30,7 +30,7 @@ class DatasetInfo(Record):
     array_checksum = Field[int]()
     """The fingerprint of this source's arrays."""
     reread = Field[Callable[[int, World], object] | None](None)
-    """Reads a batch again, for other ranks than before."""
+    """A function that reads a batch again, after the ranks of an elastic job have changed."""
     iterated = Field[int](0)
     """How many iterators were created over this shuffle."""
     is_unordered = Field[bool]()
@@ -40,34 +40,34 @@ class DatasetInfo(Record):
     is_serialized = Field[bool](False)
     """Whether it was rebuilt to run without threads."""
     retraced = Field[tf.data.Dataset]()
-    """The same map, traced again."""
+    """The same `map`, traced again for any batch size."""
     has_changed = Field[bool]()
-    """Whether this retraced map computes something else than the user's."""
+    """Whether this retraced `map` computes something different from the user's `map`."""
     shares = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
-    """Its part for each rank, under `shard_input`."""
+    """The shares that were built of this dataset under `shard_input`."""
     shard_caches = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
-    """The caches of shards that replace this cache."""
+    """The caches that replace this cache under the policy FILE, by the suffix of their files."""
     has_agreed_on_file = Field[bool](False)
-    """Whether ranks have chosen the files of a cache, which an iterator may be reading since."""
+    """Whether ranks have already chosen this cache's files, which an iterator may now be using."""
     requested_file = Field[str]()
     """The file that the script has named for this cache."""
     redirected_file = Field[str]()
-    """The file that this rank uses instead."""
+    """The file that this rank uses instead of the one that the cache was created with."""
     rewritten = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
-    """Its deterministic versions, by their cache files."""
+    """The results of `rewrite_for_ranks` for this dataset, by the cache files that they use."""
     built = Field[dict[Hashable, tf.data.Dataset]](factory=dict)
-    """Its sharded versions."""
+    """The sharded pipelines and caches that were built from this dataset."""
 
 
 class FunctionInfo(Record):
-    """The wrapper in which a transformation holds its function."""
+    """What tfdist attaches to the wrapper in which a transformation holds its function."""
 
     as_written = Field[tf.types.experimental.ConcreteFunction]()
     """The script's function, if tf.data runs a copy with other random operations."""
 
 
 class IteratorInfo(Record):
-    """The state in which an iterator has found its dataset."""
+    """What tfdist attaches to an iterator: the state of its dataset when it was created."""
 
     counts_before = Field[dict[int, int]]()
-    """The number of earlier iterators over each shuffle, by its id."""
+    """The number of earlier iterators over each shuffle, by the shuffle's `id`."""

@@ -87,7 +87,7 @@ def why_not_pure(graph: tf.Graph, *, may_draw: bool = False) -> str:
     """Returns why a function, or one that it calls, is not pure; "" if it is pure.
 
     A pure function can be applied to only some elements, or in another process. With `may_draw`,
-    it may draw random numbers, for which the caller gives each rank a stream.
+    drawing random numbers counts as pure; the caller must then give each rank a separate stream.
     """
     return str(next(impurities(graph, may_draw=may_draw), ""))
 
@@ -110,9 +110,9 @@ def impurities(graph: tf.Graph, *, may_draw: bool = False) -> Iterator[Impurity]
 def why_not_per_sample(graph: tf.Graph, *, may_draw: bool = False) -> str:
     """Returns why a function from `trace` cannot be applied to a shard; "" if it can.
 
-    It can if its result for a shard equals that shard of its result for the batch.
+    It can if its result for a shard equals that shard of its result for the whole batch.
 
-    The analysis is conservative: the effect of every op must be known for certain. Values may
+    The analysis is conservative: the effect of every op must be known for certain. Values may still
     differ in the last bit, since TensorFlow computes some ops (`exp`, `matmul`) differently for
     fewer samples.
     """

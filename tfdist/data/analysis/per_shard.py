@@ -1,4 +1,4 @@
-"""The mark by which a script lets a function of batches run on shards."""
+"""The wrapper behind `tfdist.data.per_shard`, which lets a function of batches run on shards."""
 
 from collections.abc import Callable
 

@@ -16,7 +16,10 @@ class Ramp(NamedTuple):
     def batch(
         self, samples: tf.data.Dataset, part: Callable[[tf.Tensor], tf.Tensor] = tf.identity
     ) -> tf.data.Dataset:
-        """Batches by the size that the variable has when each batch starts, or a `part` of it."""
+        """Batches by the current value of `size`, which is read again for each batch.
+
+        `part` maps that global batch size to the size to use, such as one rank's part of it.
+        """
         with tf.init_scope(), tf.device("CPU:0"):
             zero = tf.zeros([], tf.int64)
 
@@ -35,7 +38,7 @@ class Ramp(NamedTuple):
 
     @property
     def steps(self) -> int | None:
-        """The batches of an epoch."""
+        """The number of batches in an epoch at the current size; None if it is unknown."""
         if self.num_samples < 0:
             return None
         return -(-self.num_samples // int(self.size.numpy()))

@@ -1,8 +1,8 @@
-"""The state that tf.data keeps between passes: a shuffle's seed generator, a cache's contents.
+"""Finds the state that tf.data keeps between passes: seed generators and the contents of caches.
 
-A rebuilt pipeline must never hold a second copy of state that could diverge from the script's. It
-uses the resource of the user's transformation where it can. Where it cannot, and passes may differ,
-it reads the user's transformation itself.
+A rebuilt pipeline must never hold a second copy of that state, since the copy could diverge from
+the script's. So a rebuilt `shuffle` or `cache` shares the resource of the user's transformation. If
+the resource cannot be found and passes may differ, the user's transformation is not rebuilt.
 """
 
 import tensorflow as tf
@@ -29,9 +29,8 @@ def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
 def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
     """Returns the resource handle of a `shuffle` or an in-memory `cache`.
 
-    The result is None if the dataset cannot be serialized.
-
-    The kernel creates the resource, and reveals its name only in the dataset's graph. The handle is
+    The kernel creates the resource, and reveals its name only in the dataset's serialized graph. So
+    the result is None if the dataset cannot be serialized, and outside of eager mode. The handle is
     valid while the dataset lives.
     """
     original = original_of(dataset)
