@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from tfdist.cluster.settings import differences
 
 NUMBER_BITS = 20
-"""The low bits of a fingerprint are the number of the batch.
+"""The number of low bits of a fingerprint that hold the number of the batch.
 
-The others depend on all samples read so far.
+The higher bits depend on the samples; see `fingerprint`.
 """
 
-# The causes, in the order in which they are tried: first by a fact that differs between ranks, then
-# by one that any rank has.
+# Likely causes, in the order in which they are tried. `_DIFFERENT` applies where a fact differs
+# between ranks. After it, `_PRESENT` applies where a fact is true on any rank.
 _DIFFERENT = {
     "shard": (
         "it was split by `.shard`, and tfdist shards it again. Remove `.shard`, or declare the "
@@ -107,8 +107,8 @@ _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str:
     """Says which ranks have read different data, and how to fix it.
 
-    Each rank gives the fingerprint of all that it has read, 0 if nothing, and `facts_of` its
-    dataset as JSON.
+    Both arguments have one item for each rank. `fingerprints` covers all that the rank has read,
+    and is 0 if it has read nothing. `facts` is the `facts_of` its dataset, as JSON.
     """
     ranks: dict[int, list[int]] = {}
     for rank, fingerprint in enumerate(fingerprints):

@@ -1,6 +1,7 @@
-"""What ranks compare of a pipeline besides its batches, and what explains a difference.
+"""Collects facts about a pipeline, such as its length, its seeds and a hash of its file names.
 
-The keys are those of `diagnosis`.
+Ranks compare these facts where they cannot compare whole batches. When batches differ, `diagnosis`
+infers the cause from the facts, so the two modules use the same keys.
 """
 
 import os
@@ -68,9 +69,10 @@ def facts_of(dataset: tf.data.Dataset) -> dict[str, object]:
 
 
 def lookups_of(dataset: tf.data.Dataset) -> int:
-    """Fingerprints the integers that a pipeline's functions look up; 0 if there are none.
+    """Fingerprints the integer tables that a pipeline's functions look up; 0 if there are none.
 
-    A rank that maps only its own samples cannot compare the labels that it finds there.
+    A typical table maps class names to labels. A rank that maps only its own samples cannot compare
+    those labels with other ranks, so ranks compare the tables instead.
     """
     fingerprints = []
     for source in sources(dataset):
@@ -83,7 +85,7 @@ def lookups_of(dataset: tf.data.Dataset) -> int:
 
 
 def checksum_of_arrays(dataset: tf.data.Dataset) -> int:
-    """Fingerprints all of a pipeline's source arrays that hosts cannot round differently."""
+    """Fingerprints a pipeline's source arrays, except floats that hosts may round differently."""
     checksums = []
     for source in sources(dataset):
         if not DatasetInfo.array_checksum.is_set(source):

@@ -1,12 +1,12 @@
 """Fingerprints of batches, by which ranks check that they have read the same data.
 
-All are int64 scalars. Those that reach a barrier have these bits:
+A fingerprint is an int64 scalar. One that is compared in a step's barrier has these bits:
 
 ```
 0-19           the number of the batch
 20-39, 56-61   a hash, which must be equal on all ranks
 40-55          the norm of numbers that the hash leaves out, which must only be close
-62             `EVEN`
+62             `EVEN`: whether all replicas get equally many samples
 ```
 """
 
@@ -30,15 +30,16 @@ Coverage = Literal["start", "all", "labels"]
 def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
     """Returns a fingerprint of the samples of a batch and of their order.
 
-    Floats are left out if the batch has other components: hosts may differ in their last bit. Of a
-    file path only the name and the folder count, or the name alone if all are in one folder: hosts
-    may store the data in different places.
+    Floats are left out if the batch has other components, since hosts may differ in their last bit.
+    Hosts may also store files in different places. So unless `covers` is "all", only the name and
+    the last folder of an absolute path count, or the name alone if all paths are in one folder.
 
     Args:
         batch: Nested tensors.
-        covers: "start" is the first 4 KiB of each sample, and the length of strings; "all" is
-            everything. "labels" is integers and strings with one value per sample, else such floats
-            among the targets: the rest may be augmented at random.
+        covers: How much is hashed. "start" is the first 4 KiB of each sample, and the length of
+            strings. "all" is whole samples. "labels" suits randomly augmented data: it is the
+            integers and strings with one value per sample or, without any, the float targets with
+            one value per sample.
     """
     if covers == "labels":
         tensors = [_if_one_per_sample(tensor) for tensor in _labels(batch)]
@@ -51,7 +52,10 @@ def fingerprint_of(batch: object, covers: Coverage = "start") -> tf.Tensor:
 
 
 def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start") -> tf.Tensor:
-    """Stores in a fingerprint the norm of the first sample's floats, unless they may differ."""
+    """Stores the norm of the first sample's floats in a fingerprint, for an approximate comparison.
+
+    No norm is stored if the hash already covers the floats, or if only labels are compared.
+    """
     tensors = _components(batch)
     samples = []
     if covers != "labels" and any(map(_is_exact, tensors)):
@@ -66,7 +70,7 @@ def with_norm(fingerprint: tf.Tensor, batch: object, covers: Coverage = "start")
     norms = list(map(tf.math.reduce_euclidean_norm, samples))
     # The mask selects 4 bits of the exponent, and the 12 most significant bits of the fraction.
     bits = _norm(tf.bitcast(tf.add_n(norms), tf.int64))
-    # They are all zero for a norm of 0 or 2, but zero stands for no norm.
+    # The bits are all zero for a norm of 0 or 2, but zero is reserved for "no norm".
     return _without_norm(fingerprint) + tf.maximum(bits, 1 << NORM_SHIFT)
 
 
@@ -91,7 +95,7 @@ def joined(fingerprints: list[tf.Tensor]) -> tf.Tensor:
 
 
 def with_evenness(fingerprint: tf.Tensor, is_even: tf.Tensor) -> tf.Tensor:
-    """Sets or clears the bit `EVEN`, which becomes the highest."""
+    """Sets or clears the bit `EVEN` of a fingerprint, and clears the sign bit above it."""
     return fingerprint % EVEN + tf.cast(is_even, tf.int64) * EVEN
 
 
@@ -159,9 +163,9 @@ def _may_be_one_per_sample(tensor: tf.Tensor) -> bool:
 
 
 def _if_one_per_sample(tensor: tf.Tensor) -> tf.Tensor:
-    """Flattens a tensor that has one value per sample, and returns an empty one otherwise.
+    """Flattens a tensor that has one value per sample, and returns an empty tensor otherwise.
 
-    Of what Keras 2 reads from Python, that is known only at run time.
+    This is decided at run time, since Python input has no static shapes in Keras 2.
     """
     flat = tf.reshape(tensor, [-1])
     length = tf.where(tf.size(tensor) == tf.shape(tensor)[0], tf.size(tensor), 0)

@@ -1,7 +1,9 @@
-"""A cheap summary of training data, by which a resumed run notices that it has other data.
+"""A cheap summary of training data, by which a resumed run notices that its data has changed.
 
-Each array, or list of file names, becomes one number per sample, and those a few sums. Sums can be
-compared up to rounding, which differs between processors, and some do not depend on the order.
+Each array, or list of file names, is reduced to one number per sample, and these numbers to a few
+sums. Unlike hashes, sums can be compared with a tolerance, which is needed because processors round
+differently. Some of the sums ignore the order of the samples, so that new values can be told from a
+new order.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.analysis.resources import original_of
 from tfdist.data.randomness.iteration_count import shuffles_of
 
-_MAX_ELEMENTS = 2**22  # that are read of an array in memory
+_MAX_ELEMENTS = 2**22  # the most elements that are read of an array in memory
 _MAX_STRINGS = 2**18
 _MAX_ROWS_ON_DISK = 64
 _MAX_PATH_BYTES = 1024
@@ -38,12 +40,12 @@ _SELECTING = {"take": ("_count",), "skip": ("_count",), "shard": ("_num_shards",
 
 
 class Part(TypedDict):
-    """An array, or an argument that selects samples.
+    """The summary of one array, or of one argument that selects samples, such as `take(100)`.
 
     Attributes:
-        name: What it is, with all that must be equal exactly, such as a shape.
+        name: A description, which includes all that must match exactly, such as a shape.
         samples: Sums that do not depend on the order of the samples.
-        order: Sums that do.
+        order: Sums that depend on the order of the samples.
         tolerance: By how much a sum may differ.
         files: Checksums of the paths, and of the contents, of a few files that the array names.
     """
@@ -56,7 +58,7 @@ class Part(TypedDict):
 
 
 def summarize(arguments: Mapping[str, object]) -> list[Part]:
-    """Summarizes the training data in the arguments of `fit`; of a generator, nothing is known."""
+    """Summarizes the training data in the arguments of `fit`. A generator has an empty summary."""
     x = arguments.get("x")
     if isinstance(x, tf.data.Dataset):
         return _of_dataset(x)
@@ -86,7 +88,8 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
         tolerance = first["tolerance"]
         if not are_close(first["samples"], second["samples"], tolerance):
             return f"{first['name']} has other values"
-        # Either may change alone: mount points differ, and a script may rewrite its files.
+        # Paths or contents may change alone: mount points differ, and a script may rewrite its
+        # files.
         pairs = list(zip(first["files"], second["files"], strict=False))
         if pairs and all(one != other for one, other in pairs):
             return f"{first['name']} names other files, in another folder"
@@ -96,19 +99,19 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
 
 
 def are_close(first: Sequence[float], second: Sequence[float], tolerance: float) -> bool:
-    """Returns whether the numbers that both lists have are equal, up to a tolerance."""
+    """Returns whether two lists are equal up to a tolerance, as far as the shorter one goes."""
     return all(abs(one - other) <= tolerance for one, other in zip(first, second, strict=False))
 
 
 def numbers_of_samples(array: np.ndarray) -> np.ndarray:
-    """Returns one number for each row of an array, which reads a bounded number of its elements."""
+    """Returns one number for each row of an array: a weighted sum of some of its elements."""
     width = math.prod(array.shape[1:])
     if not array.size:
         return np.zeros(len(array))
     is_text = array.dtype.kind in "OSU"
     count = min(width, max(1, (_MAX_STRINGS if is_text else _MAX_ELEMENTS) // len(array)))
     if array.ndim > 1:
-        # These begin in the middle, since the edges of images and padded texts are often constant.
+        # Start at the middle column, since the edges of images and padded texts are often constant.
         columns = (width // 2 + np.arange(count) * width // count) % width
         index = (slice(None), *np.unravel_index(columns, array.shape[1:]))
         array = array[index]  # type: ignore[index]
@@ -119,7 +122,11 @@ def numbers_of_samples(array: np.ndarray) -> np.ndarray:
 
 
 def _of_attributes(source: object, least: int) -> list[Part]:
-    """Summarizes the arrays and lists of samples in an object, which may shuffle them itself."""
+    """Summarizes the attributes of a dataset object that are arrays or lists of samples.
+
+    Attributes with fewer than `least` rows are ignored. So is the order, since the object may
+    shuffle its samples itself.
+    """
     parts = []
     for name, value in sorted(getattr(source, "__dict__", {}).items()):
         is_flat = isinstance(value, list) and all(isinstance(one, _SCALARS) for one in value)
@@ -143,7 +150,7 @@ def has_arrays(summary: Sequence[Part]) -> bool:
 
 
 def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
-    """Summarizes the sources, and what selects among their samples; not what transforms them."""
+    """Summarizes a pipeline's sources and what selects among their samples, but not its maps."""
     chain = sources(dataset)
     selecting = [source for source in chain if kind_of(source) in _SELECTING]
     # A `take` after a reshuffle limits an epoch, but does not set samples aside.
@@ -183,7 +190,7 @@ def _arrays_of(source: tf.data.Dataset) -> Iterator[tf.Tensor]:
 
 
 def _integers_of(source: tf.data.Dataset) -> list[int]:
-    """Returns the integers with which a function may compare the number of a fold."""
+    """Returns the integer constants of a filter's function, such as a cross-validation fold."""
     constants = (op.outputs[0] for op in operations(source) if op.type == "Const")
     scalars = (one for one in constants if one.dtype.is_integer and not one.shape.rank)
     return sorted({int(tf.get_static_value(scalar)) for scalar in scalars})
@@ -200,7 +207,7 @@ def _of_array(array: np.ndarray | tf.Tensor) -> Part:
     rows = np.asarray(array if stride == 1 else array[::stride])
     numbers = numbers_of_samples(rows)
     size = float(np.abs(numbers).sum())
-    # The second sum tells apart samples that have the same total, and has the scale of the first.
+    # The second sum, of absolute deviations, tells apart arrays that have the same total.
     sums = [numbers.sum(), np.abs(numbers - numbers.mean()).sum() if len(numbers) else 0]
     return Part(
         name=f"{_ARRAY} {shape}",
