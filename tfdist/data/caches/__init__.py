@@ -1,1 +1,1 @@
-"""The files of `Dataset.cache`, which allow only one writer."""
+"""Chooses the files of `Dataset.cache` for each rank, since a cache file allows only one writer."""

@@ -1,7 +1,8 @@
-"""Decides which rank may write a cache file, through a small file beside it.
+"""Decides which rank may write a cache file, through a small claim file beside it.
 
-A collective cannot do that, since a script may create a cache on some ranks only. `file.writer`
-holds the rank that writes `file` and the size of its job, and is created exclusively.
+A collective cannot decide that, since a script may create a cache on some ranks only. The claim on
+`file` is `file.writer`, which holds the writer's rank and the size of its job. It is created
+exclusively, so only one rank can succeed.
 """
 
 import contextlib
@@ -14,7 +15,10 @@ _WRITER = ".writer"
 
 
 class Writer(NamedTuple):
-    """A rank of a job. In a job of another size, a script may give that rank other samples."""
+    """A rank, and the size of its job.
+
+    The size matters because a script may give the same rank other samples in a job of another size.
+    """
 
     rank: int
     num_ranks: int
@@ -40,7 +44,7 @@ def writer_of(file: str) -> Writer | None:
 
 
 def claim(file: str, writer: Writer) -> None:
-    """Claims a file, unless it is claimed."""
+    """Claims a file for a writer, unless the file is already claimed."""
     # The folder may not exist yet. If it is still missing at the first read, TensorFlow says so.
     with contextlib.suppress(OSError, tf.errors.OpError):
         if "://" not in file:  # TensorFlow cannot create an object in a bucket exclusively

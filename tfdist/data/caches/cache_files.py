@@ -1,8 +1,10 @@
 """Chooses the file of each rank's `cache(file)`, since TensorFlow allows a file only one writer.
 
-Rank 0 writes the file that the script has named, and the others append their rank and the size of
-the job, unless the script states with `tfdist.data.cache` that the path is their own. The writer's
-claim stays, since its file may hold only its shard, or be complete just because it is ahead. Other
+Rank 0 writes the file that the script has named. The other ranks add a suffix, as in
+`file.rank1of4`, unless the script states with `tfdist.data.cache` that each rank has its own path.
+
+The writer's claim on a file (see `cache_claims`) stays after the file is complete. The file may
+hold only that rank's part of the data, or be complete only because that rank is ahead. So other
 ranks and other jobs read a claimed file only where all are known to have the same dataset.
 
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
@@ -134,7 +136,10 @@ def copy_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset, file: str) -> 
 
 
 def avoid_shared_write(cache: tf.data.Dataset) -> None:
-    """Redirects a cache that all ranks would write, as one from before the strategy does."""
+    """Redirects a cache to this rank's file, if all ranks would otherwise write the same file.
+
+    That happens with a cache that was created before the strategy.
+    """
     file = requested_file(cache)
     if not _groups or not file or current_file(cache) != file:
         return
@@ -149,18 +154,22 @@ def avoid_shared_write(cache: tf.data.Dataset) -> None:
 
 
 def should_share(cache: tf.data.Dataset) -> bool:
-    """Returns whether a cache should return to the script's file, so that one rank fills it."""
+    """Returns whether a cache should use the file that the script has named, not this rank's.
+
+    It should while ranks take turns, as in `chief_first`: the first rank then fills the file for
+    the others.
+    """
     return _takes_turns.get() and not _is_complete(current_file(cache))
 
 
 def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[bool], bool]) -> str:
     """Makes a file cache safe to read on all ranks.
 
-    This is a collective if `on_all_ranks` is.
+    This is a collective if `on_all_ranks` is one.
 
     Returns:
-        The best file to read. It is not the current one if another is complete on every host, as
-        when rank 0 alone has filled the cache.
+        The best file to read. That differs from the cache's current file if another file is
+        complete on every host, as when rank 0 alone has filled the cache.
     """
     file = requested_file(cache)
     DatasetInfo(cache).requested_file = file
@@ -183,7 +192,7 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
         redirect(cache, rank_file)
     if on_all_ranks(_is_complete(first_file)):
         return first_file
-    # The ranks that fill theirs now would get another order than this one has stored.
+    # The ranks that fill their caches now would get another order than this rank has stored.
     is_stale = _is_complete(rank_file) and not is_in_use and not is_repeatable(cache)
     if is_stale and current_file(cache) == rank_file:
         discard(rank_file)
@@ -191,7 +200,7 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
 
 
 def discard(file: str) -> None:
-    """Deletes a cache file that tfdist has named, and that is useless without another rank's."""
+    """Deletes one rank's cache file, which does not fit the other ranks' caches, and logs that."""
     notice(
         _log, "The cache %s is filled anew, since the cache file of another rank is missing.", file
     )
@@ -251,7 +260,7 @@ def _claim_rank_file(file: str, dataset: tf.data.Dataset) -> str:
 
 
 def _may_claim(file: str, dataset: tf.data.Dataset, writer: Writer) -> bool:
-    """Returns whether a rank may write to the very path that the script has named."""
+    """Returns whether a rank may write to the path that the script has named, without a suffix."""
     if _has_own_path.get():
         earlier = writer_of(file)
         if is_claimed(file) and (earlier is None or earlier.rank != writer.rank):
