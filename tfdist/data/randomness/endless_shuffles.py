@@ -1,8 +1,9 @@
-"""Gives a shuffle that repeats without end, within a pass that does end, new seeds in each pass.
+"""Keeps ranks in the same order when an endless `shuffle().repeat()` is part of a finite dataset.
 
-Each repetition takes a seed from the shuffle's generator, also one that is only read ahead. Ranks
-read ahead by different amounts, so their next passes would differ. With a generator for each pass,
-what was read ahead no longer matters.
+Each repetition takes a seed from the shuffle's generator, even a repetition that is only
+prefetched. Ranks prefetch different amounts before a pass ends, so they would start the next pass
+with different seeds. The rebuilt pipeline has a new generator for each pass, so prefetching no
+longer affects later passes.
 
 ```
 as written   zip(rare.shuffle(n).repeat().prefetch(), common)
@@ -25,7 +26,10 @@ _PRACTICALLY_ENDLESS = 2**62  # the range of `enumerate`
 def overread_repeats(
     dataset: tf.data.Dataset, *, is_bounded: bool = False, is_read_ahead: bool = False
 ) -> set[tf.data.Dataset]:
-    """Returns the repeats that take a number of seeds in each pass which depends on timing."""
+    """Returns the endless repeats of a shuffle whose number of repetitions depends on timing.
+
+    Such a repeat is read ahead, and then cut off by a later `take`, `take_while` or `zip`.
+    """
     kind = kind_of(dataset)
     found = set()
     if _is_endless(dataset):
@@ -44,7 +48,10 @@ def overread_repeats(
 
 
 def with_seeds_by_pass(repeat: tf.data.Dataset) -> tf.data.Dataset:
-    """Rebuilds such a repeat, unless a transformation after its shuffles cannot be reapplied."""
+    """Rebuilds a repeat from `overread_repeats`, with new seed generators in each pass.
+
+    The repeat is returned unchanged if a transformation after its shuffles cannot be reapplied.
+    """
     chain = read_chain(repeat)
     shuffled = [node for node in chain.walk() if _reshuffles(node.dataset)]
     if not all(map(can_reapply, shuffled)):
@@ -70,7 +77,7 @@ def _with_offset(node: Node, offset: tf.Tensor) -> tf.data.Dataset:
 
 
 def _reshuffles(dataset: tf.data.Dataset) -> bool:
-    """Returns whether each iterator takes a seed; a cache takes them only once."""
+    """Returns whether each new iterator reshuffles. A shuffle before a `cache` does not count."""
     if getattr(original_of(dataset), "_reshuffle_each_iteration", False):
         return True
     return kind_of(dataset) != "cache" and any(map(_reshuffles, dataset._inputs()))

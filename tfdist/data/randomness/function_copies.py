@@ -1,6 +1,7 @@
-"""Calls a copy of a traced function whose operations are changed.
+"""Calls an edited copy of a traced function, such as one with other random seeds.
 
-The function is not traced again, since the Python values that it has read may have changed.
+The graph is copied instead of tracing the function again, since the Python values that the function
+has read may have changed since.
 """
 
 import weakref
@@ -12,7 +13,7 @@ from tensorflow.python.eager import context
 from tensorflow.python.framework import ops, random_seed
 
 Edit = Callable[[tf.compat.v1.NodeDef], FunctionDef | None]
-"""Changes a node in place. If it returns a function, the node becomes a call of that."""
+"""Changes a node in place. If it returns a function, the node becomes a call of that function."""
 
 
 def call_copy(
@@ -75,10 +76,11 @@ def seeds_of(graph: tf.Graph) -> list[tuple[int, int]]:
 
 
 def has_default_seeds(graph: tf.Graph) -> bool:
-    """Returns whether a graph's operations have seeds only because the strategy sets a global one.
+    """Returns whether a graph's random operations are seeded only by the strategy's global seed.
 
-    TensorFlow then numbers those that have none of their own. That happens to a `tf.function` that
-    was traced before a dataset calls it, and its copy is unseeded again.
+    Under a global seed, TensorFlow gives consecutive seeds to operations that have none. That
+    happens to a `tf.function` that was traced before a dataset calls it. `call_copy` removes those
+    seeds from its copy.
     """
     count = random_seed._graph_to_seed_dict.get(graph, 0)
     numbered = [(random_seed.DEFAULT_GRAPH_SEED, number) for number in range(count)]
@@ -86,7 +88,7 @@ def has_default_seeds(graph: tf.Graph) -> bool:
 
 
 def _trace_number(definition: FunctionDef) -> int:
-    """Orders functions alike in every process, which a library does not."""
+    """Returns a sort key that orders functions alike in every process; a library's order varies."""
     number = definition.signature.name.rpartition("_")[2]
     return int(number) if number.isdigit() else -1
 

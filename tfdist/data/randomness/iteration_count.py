@@ -59,14 +59,15 @@ def times_shuffled(shuffle: tf.data.Dataset) -> int:
 def rereads_repeated_shuffle(dataset: tf.data.Dataset) -> bool:
     """Returns whether a shuffle before a `repeat` has had more than one iterator.
 
-    Each repetition takes a seed, also one that is only read ahead, which ranks do unequally.
+    The ranks' orders may then differ. Each repetition takes a seed, even one that is only
+    prefetched, and ranks prefetch different amounts.
     """
     repeats = [source for source in sources(dataset) if kind_of(source) == "repeat"]
     return any(times_shuffled(shuffle) > 1 for one in repeats for shuffle in reshuffles_of(one))
 
 
 def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
-    """Returns an iterator in place of one that tf.data creates itself."""
+    """Returns an iterator that is not counted, to replay one that tf.data creates internally."""
     return iterator_ops.OwnedIterator(dataset)
 
 
@@ -90,7 +91,7 @@ def iteration_count(dataset: object) -> int:
 
 
 def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
-    """Creates iterators until there have been `times`, to reproduce the order of the next one."""
+    """Creates iterators until `times` have been made, so the next one has its original order."""
     for _ in range(times - iteration_count(dataset)):
         iter(dataset)
 

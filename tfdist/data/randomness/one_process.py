@@ -1,7 +1,8 @@
-"""Gives the unseeded shuffles of a job of one process an order that its restart can repeat.
+"""Makes unseeded shuffles reproducible in a job of one process, so that it can resume exactly.
 
-Several ranks have that anyway, since they share a global seed. One process sets none, so that all
-other random operations stay as TensorFlow has them.
+A job of several ranks needs no help, since the strategy sets a global seed for all of them. With
+one process it sets no global seed, so that all other random operations behave as in plain
+TensorFlow.
 """
 
 import contextlib
@@ -25,7 +26,7 @@ from tfdist.data.randomness.unseeded import patch_dataset_functions
     targets={"tensorflow.python.data.ops.shuffle_op": ["random_seed"]},
 )
 def patch_shuffle_seeds(patch: Patch) -> None:
-    """Draws the seed of such a shuffle as TensorFlow does under a global seed."""
+    """Makes an unseeded shuffle draw its seed as it would under a global seed."""
 
     def get_seed(seed: int | tf.Tensor | None) -> tuple[tf.Tensor, tf.Tensor]:
         if seed is None and context.global_seed() is None and tf.executing_eagerly():
@@ -37,7 +38,7 @@ def patch_shuffle_seeds(patch: Patch) -> None:
 
 @contextlib.contextmanager
 def drawing_by_pass() -> Iterator[None]:
-    """Traces the dataset functions of the context as several ranks do; see `unseeded`."""
+    """Traces the dataset functions in this block as in a job of several ranks; see `unseeded`."""
     if context.global_seed() is not None:
         yield
         return

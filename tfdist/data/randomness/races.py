@@ -1,10 +1,11 @@
 """Finds transformations whose order depends on timing, and runs them without threads.
 
-One process may read such a pipeline in any order, but ranks must agree on one.
+One process may read such a pipeline in any order, but ranks must agree on the order. There are two
+kinds of race:
 
 ```
-two branches repeat a shuffle    whichever ends its pass first gets the next seed
-a parallel `map` draws numbers   whichever element comes first gets the next, and `filter` sees it
+two branches repeat one shuffle   the branch that ends its pass first gets the next seed
+`filter` after a parallel `map`   the element mapped first gets the next random number to filter by
 ```
 """
 
@@ -44,7 +45,7 @@ def without_threads(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Returns the same pipeline without parallel calls or prefetching."""
 
     def keep(element: object) -> object:
-        # TensorFlow's rewrite keeps the threads unless they could reorder a function's effect.
+        # TensorFlow's rewrite removes threads only if they could reorder a side effect, so add one.
         with tf.control_dependencies([tf.timestamp()]):
             tensors = structure.to_tensor_list(dataset.element_spec, element)
             tensors = list(map(tf.identity, tensors))
@@ -68,10 +69,11 @@ def _selects(dataset: tf.data.Dataset) -> bool:
 
 
 def _drawn_while_reading(branch: tf.data.Dataset) -> set[tf.data.Dataset]:
-    """Returns the transformations whose random state decides the order, and advances by reading.
+    """Returns the transformations of a branch whose random state advances while it is read.
 
-    A shuffle takes a seed when its iterator is created. That happens in a fixed order, unless a
-    `repeat` or another shuffle does it.
+    These are filters that draw random numbers, and some shuffles. A shuffle takes a seed when its
+    iterator is created. That normally happens at the start, in a fixed order, but a later `repeat`
+    or shuffle creates the iterator during reading.
     """
     chain = sources(branch)
     lazy = [source for source in chain if kind_of(source) in ("repeat", "shuffle")]
@@ -99,11 +101,15 @@ def _racing_components(dataset: tf.data.Dataset) -> list[bool]:
 
 
 def _racing_results(graph: tf.Graph, arguments: list[bool], *, draws: bool) -> list[bool]:
-    """Follows such values through a function; with `draws`, its own numbers count too."""
+    """Returns for each result of a function whether it depends on numbers drawn in parallel.
+
+    `arguments` says the same of each argument. With `draws`, the function itself runs in parallel,
+    so the numbers that it draws count too.
+    """
     racing = {tensor.op for tensor, flag in zip(graph.inputs, arguments, strict=False) if flag}
     for op in graph.get_operations():
         is_random = is_draw(op) or any(map(has_draws, filter(None, called_graphs(op))))
-        # Keras's layers draw from a variable, which is read before `is_draw` sees it assigned.
+        # Keras's layers draw by reading a variable; `is_draw` sees only its later assignment.
         is_random = is_random or (op.type == "ReadVariableOp" and has_draws(graph))
         if (draws and is_random) or any(tensor.op in racing for tensor in op.inputs):
             racing.add(op)

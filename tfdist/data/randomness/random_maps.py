@@ -1,7 +1,8 @@
 """Gives the random operations of a traced `tf.data` function an independent stream on each rank.
 
-The function is copied with other seeds rather than traced again, since the Python values that it
-has read may have changed. Equal seeds stay equal, so a mask is still flipped with its image.
+Ranks that map different samples with the same seeds would all apply the same augmentations. So each
+rank calls a copy of the function with shifted seeds; see `function_copies`. Operations with equal
+seeds still get equal seeds, so a mask is still flipped with its image.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,16 +21,16 @@ _TENSORFLOW_STATE = "StateVar"
 
 
 class SeedInfo(Record):
-    """The handle of a random generator's state."""
+    """What tfdist attaches to the handle of a random generator's state variable."""
 
     is_unseeded = Field[bool](False)
-    """Whether the script has left its seed to chance."""
+    """Whether the script has created the generator without a seed."""
     streams = Field[dict[object, tf.Variable]](factory=dict)
-    """Its copies for the random streams of ranks."""
+    """The copies of the state variable, one for each random stream."""
 
 
 class StreamInfo(Record):
-    """The graph of a function."""
+    """What tfdist attaches to the graph of a function."""
 
     has_rank_streams = Field[bool](False)
     """Whether its random numbers are meant to differ between ranks."""
@@ -43,7 +44,7 @@ def is_draw(op: tf.Operation) -> bool:
 
 
 def has_draws(graph: tf.Graph) -> bool:
-    """Returns whether a function, or one that it calls, has such an operation."""
+    """Returns whether a function, or one that it calls, has an operation that `is_draw`."""
     return any(is_draw(op) for inner in _with_callees(graph) for op in inner.get_operations())
 
 
@@ -61,7 +62,10 @@ def has_unseeded_draws(graph: tf.Graph) -> bool:
 
 
 def has_constant_seed(graph: tf.Graph) -> bool:
-    """Returns whether a stateless operation draws the same numbers on any stream."""
+    """Returns whether a function has a stateless random operation with a constant seed.
+
+    Such an operation draws the same numbers on every rank's stream.
+    """
     return any(
         "GetKeyCounter" in op.type and tf.get_static_value(op.inputs[0]) is not None
         for inner in _with_callees(graph)
@@ -113,7 +117,7 @@ def _is_generator_state(tensor: tf.Tensor) -> bool:
 
 
 def captured_from(tensor: tf.Tensor) -> tf.Tensor:
-    """Follows a function's captured input outward, as far as it can."""
+    """Returns the outermost tensor that a function's input captures; else the tensor itself."""
     if tf.is_symbolic_tensor(tensor):
         for external, internal in tensor.graph.captures:
             if internal is tensor:

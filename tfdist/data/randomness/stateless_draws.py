@@ -1,14 +1,16 @@
 """Replaces an unseeded random operation by its stateless form, seeded by the key of a pass.
 
-An operation's seeds are fixed when it is traced, and each iterator restarts its stream. So it draws
-either other numbers on each rank, or the same ones in each epoch. The replacement's seed is
+An operation's seeds are fixed when it is traced, and each iterator restarts its stream. Without
+seeds it draws different numbers on each rank, and with seeds it repeats its numbers in each epoch.
+The replacement does neither, since its seed is
 
 ```
 (the key of this iterator's pass, the next number of a seeded stream)
 ```
 
-Keys are in a table that functions find by its name. Unlike a variable, it need not be passed to
-nested functions, and it is created empty wherever a dataset is sent.
+The keys are in a lookup table, with one slot for each function. Functions find the table by its
+name, so unlike a variable it need not be passed to nested functions. In any process that the
+dataset is sent to, the table is created empty.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,7 +33,7 @@ def read_key(slot: int) -> tf.Tensor:
 
 
 def write_key(slot: int | Sequence[int], key: int | Sequence[int] | tf.Tensor) -> None:
-    """Sets that key, or those of several slots. Iterators that have drawn already keep theirs."""
+    """Sets the key of one or more slots. Iterators that have already drawn keep their keys."""
     _insert(_table(_TABLE), slot, tf.convert_to_tensor(key, tf.int64))
 
 
@@ -68,7 +70,7 @@ def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
 
 
 def lacks_stateless_form(node: NodeDef) -> bool:
-    """Returns whether an unseeded operation draws other numbers on each rank."""
+    """Returns whether an operation is unseeded and cannot be replaced, so that ranks draw apart."""
     return _is_unseeded(node) and node.op not in _STATELESS
 
 
@@ -82,7 +84,7 @@ def _is_unseeded(node: NodeDef) -> bool:
 
 def _next_seed(slot: int, number: int) -> tf.Tensor:
     # A table without a name belongs to its kernel, and so to one iterator. It keeps the first key
-    # that it sees, since a validation may begin a pass while that of the training goes on.
+    # that it sees, since validation may set a new key in the middle of a training pass.
     own = _table("")
     key = _find(own, slot, read_key(slot))
     _insert(own, slot, key)
@@ -150,14 +152,14 @@ def _poisson(node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, rate: tf.Tensor) 
 
 
 def _for_each(shape: tf.Tensor, parameter: tf.Tensor) -> tf.Tensor:
-    """The stateful forms draw a whole `shape` for each value of their parameter."""
+    """Appends a parameter's shape: the stateful ops draw `shape` for each of its values."""
     return tf.concat([shape, tf.shape(parameter, shape.dtype)], 0)
 
 
 def _parameterized_normal(
     node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, *parameters: tf.Tensor
 ) -> tf.Tensor:
-    """The stateful form has its parameters along the first axis, and this one along the last."""
+    """Draws transposed: the stateful op has its parameters on the first axis, this on the last."""
     means, stddevs, minvals, maxvals = (tf.broadcast_to(one, shape[:1]) for one in parameters)
     drawn = tf.raw_ops.StatelessParameterizedTruncatedNormal(
         shape=tf.reverse(shape, [0]),

@@ -1,14 +1,16 @@
 """Lets unseeded dataset functions draw new numbers in each pass, and the same ones on all ranks.
 
 The strategy sets a global seed, so that ranks shuffle alike. TensorFlow would derive the seeds of a
-function's operations from it, and each epoch would repeat the first. So functions are traced as if
-there were no such seed, and tf.data runs a copy of each with `stateless_draws`:
+function's operations from that seed, and every epoch would repeat the augmentations of the first.
+So functions are traced as if there were no global seed. tf.data then runs a copy of each function,
+whose random operations are seeded by a key for each pass (see `stateless_draws`):
 
 ```
 key of a pass = hash(the seed of this `fit`, the function's number, its passes so far)
 ```
 
-Ranks need no message for this, since they count only the passes that all of them make.
+Ranks compute the same keys without communicating, since they count only the passes that all of them
+make.
 """
 
 import collections
@@ -55,7 +57,11 @@ _COPY_NAME = "tfdist_keys_of_slot_"
 
 @dataclasses.dataclass
 class _Numbering:
-    """The numbers that are left for functions, since the latest `fit` has begun."""
+    """The counters that number the functions; each `fit` starts new ones.
+
+    Distributed passes use the numbers 0, 1, 2 and so on. The script's own loops use negative
+    numbers.
+    """
 
     distributed: Iterator[int] = dataclasses.field(default_factory=itertools.count)
     own: Iterator[int] = dataclasses.field(default_factory=lambda: itertools.count(-1, -1))
@@ -66,7 +72,7 @@ _numberings = [_Numbering()]  # process-wide, as TensorFlow's global seed is
 
 @dataclasses.dataclass
 class _Counter:
-    """A function's number within a `numbering`, and its passes since."""
+    """A function's number in a `numbering`, and how many passes it has had under that numbering."""
 
     numbering: _Numbering | None = None
     number: int = 0
@@ -82,10 +88,10 @@ class _Counter:
 
 @dataclasses.dataclass(eq=False)
 class _Passes:
-    """The passes over one function.
+    """Counts the passes over one function, to give each pass a key.
 
-    All ranks make the same distributed ones, but a script's own loops may run on some only. So the
-    two are counted apart.
+    All ranks make the same distributed passes, but a script's own loops may run on some ranks only.
+    So the two kinds are counted separately.
     """
 
     slot: int = -1  # in the table of keys
@@ -101,7 +107,7 @@ class _Passes:
 
 
 class _DrawInfo(Record):
-    """The wrapper of a function that has unseeded operations, or a dataset that holds others."""
+    """What tfdist attaches to an unseeded function's wrapper, or to a dataset of datasets."""
 
     passes = Field[_Passes]()
     hidden_slots = Field[list[int]]()
@@ -114,14 +120,14 @@ def renew_input_seed() -> None:
 
 
 def number_in_order(dataset: tf.data.Dataset) -> None:
-    """Numbers the functions of a dataset that all ranks are distributing."""
+    """Numbers a dataset's unseeded functions as it is distributed, so that all ranks agree."""
     for passes in _passes_of(dataset):
         passes.distributed.update(is_distributed=True)
 
 
 @contextlib.contextmanager
 def distributed_passes() -> Iterator[None]:
-    """Declares that every rank creates the iterators that are created in here."""
+    """Declares that the iterators created in this block are created on every rank."""
     token = _is_distributed.set(True)
     try:
         yield
@@ -152,16 +158,20 @@ def draws_by_pass(dataset: tf.data.Dataset) -> bool:
 
 
 def shared_draws(dataset: tf.data.Dataset) -> set[tf.data.Dataset]:
-    """Returns the transformations with unseeded functions that are in several branches.
+    """Returns the transformations with unseeded functions that occur in several branches.
 
-    tf.data runs each branch with kernels of its own, which would draw alike from one key.
+    An example is `views` in `zip((views, views))`. tf.data runs each branch with separate kernels,
+    which would draw the same numbers from the same key.
     """
     counts = collections.Counter(filter(draws_by_pass, sources(dataset)))
     return {source for source, count in counts.items() if count > 1}
 
 
 def has_unshared_draws(dataset: tf.data.Dataset) -> bool:
-    """Returns whether an operation, such as a candidate sampler, draws by itself on each rank."""
+    """Returns whether a pipeline has a random operation that ranks cannot seed alike.
+
+    That is an unseeded operation without a stateless form, such as a candidate sampler.
+    """
     if not _unshared_slots:
         return False
     slots = [passes.slot for passes in _passes_of(dataset)]
@@ -171,7 +181,7 @@ def has_unshared_draws(dataset: tf.data.Dataset) -> bool:
 
 
 def ignores_global_seed() -> bool:
-    """Returns whether a dataset function is being traced, under a seed that only we have set."""
+    """Returns whether a dataset function is being traced under a global seed that tfdist set."""
     return _is_tracing.get() and context.global_seed() == DEFAULT_GRAPH_SEED
 
 
@@ -205,7 +215,7 @@ def patch_dataset_functions(patch: Patch) -> None:
     def get_dataset_seed(seed: int | tf.Tensor | None) -> tuple[tf.Tensor, tf.Tensor]:
         if seed is not None or not ignores_global_seed() or tf.executing_eagerly():
             return get_seed(seed)
-        # A shuffle within `flat_map` has another order for each call, so its seed is a draw.
+        # A shuffle within `flat_map` needs another order in each call, so draw its seed.
         drawn = tf.random.uniform([], 1, tf.int64.max, tf.int64)
         return tf.constant(DEFAULT_GRAPH_SEED, tf.int64), drawn
 
@@ -250,9 +260,10 @@ def _passes_of(dataset: tf.data.Dataset) -> list[_Passes]:
 
 
 def _hidden_slots(holder: tf.data.Dataset) -> list[int]:
-    """Returns the slots of the functions in datasets that are values, as for `interleave`.
+    """Returns the slots of the functions in nested datasets, which `holder` holds as values.
 
-    Only their graphs reveal them. If one cannot be serialized, any slot may be among them.
+    An example is a list of datasets that is passed to `interleave`. Only their serialized graphs
+    reveal their functions. If a graph cannot be serialized, all slots are returned.
     """
     if not _DrawInfo.hidden_slots.is_set(holder):
         slots = list(range(_num_slots[0]))
