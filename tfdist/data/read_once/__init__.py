@@ -1,6 +1,7 @@
 """Python input is read once: rank 0 runs it as one process would, and sends the shards.
 
-Ranks could not be sure to get the same samples from code that tfdist cannot inspect.
+tfdist cannot inspect Python code, such as a generator. If every rank ran that code, the ranks might
+get different samples.
 
 ```
 source        the distributed dataset, and the stream that sends shards ahead of the step

@@ -57,7 +57,7 @@ def messages_of(read: Callable[[], object], world: World, *, is_whole: bool) -> 
 
 
 def delivery_of(message: Message, spec: object, num_shards: int) -> Delivery | None:
-    """Returns the shards in a message; None at the end. It raises the error of the input."""
+    """Returns the shards in a message, or None at the end; raises an error that rank 0 has sent."""
     header = message.header
     if "refusal" in header:
         raise UnsupportedError(str(header["refusal"]))
@@ -87,7 +87,7 @@ def _sharded(batch: object, world: World) -> list[Message]:
 
 
 def _arrays_of(batch: object, replica: int, num_replicas: int) -> list[np.ndarray]:
-    """Returns the flat tensors of a shard. Those of dense numbers are views of the batch."""
+    """Returns a shard's tensors as flat arrays. Dense numeric arrays are views of the batch."""
     arrays = []
     for part in tf.nest.flatten(batch):
         if part is None or isinstance(part, tf.experimental.Optional):
@@ -129,7 +129,7 @@ def _tensor_of(array: np.ndarray, dtype: tf.DType) -> tf.Tensor:
 
 
 def _stands_for_none(spec: tf.TypeSpec) -> bool:
-    """Keras turns a None in a generator's batch into an empty optional."""
+    """Returns whether a spec stands for None, which Keras may turn into an empty optional."""
     if isinstance(spec, tf.OptionalSpec):
         return spec._element_spec is None
     return not tf.nest.flatten(spec, expand_composites=True)

@@ -1,8 +1,11 @@
-"""Finds input that the script has split by rank, of which rank 0 would read only a part.
+"""Detects Python input that the script has already split by rank.
 
-Ranks also have different first batches if the input shuffles or augments without a seed, which is
-harmless when rank 0 reads for all. A script that knows its rank is refused at once. Any other must
-show within its first epoch that the ranks have the same data, in one of two ways:
+Only rank 0 reads Python input, so the job would silently train on only rank 0's part of the data.
+The symptom is that the ranks' first batches differ. But they also differ if the input shuffles or
+augments without a seed, which is harmless.
+
+If first batches differ and the script has asked for its rank, the input is refused at once.
+Otherwise the first epoch must show that the ranks have the same data, in one of two ways:
 
 ```
 shuffled     rank 0 reads one of the other rank's first samples
@@ -50,7 +53,7 @@ def differing_ranks(batch: object, coordinator: Coordinator) -> list[int]:
 
 
 def may_be_split_error(ranks: Sequence[int]) -> UnsupportedError:
-    """Returns the error for ranks that differ in a script that knows its rank."""
+    """Returns the error for first batches that differ in a script that has asked for its rank."""
     return UnsupportedError(
         "The first batch differs between ranks, and the script has read its rank, by which it may "
         f"have split the data. {_REMEDIES}",
@@ -59,12 +62,15 @@ def may_be_split_error(ranks: Sequence[int]) -> UnsupportedError:
 
 
 class Search:
-    """Looks in rank 0's batches for a sign that another rank has the same data.
+    """Watches rank 0's batches for evidence that another rank has the same data.
+
+    Call it with each batch, and with None at the end. It raises `UnsupportedError` if it has found
+    no evidence by then.
 
     Args:
-        wanted: That rank's first samples, from `samples_of`.
-        rank: Its number.
-        num_batches: After how many batches, if not at the end, input without a sign is refused.
+        wanted: The other rank's first samples, from `samples_of`.
+        rank: The other rank.
+        num_batches: The number of batches after which to give up; None to search until the end.
     """
 
     def __init__(self, wanted: np.ndarray, rank: int, num_batches: int | None) -> None:
@@ -94,13 +100,19 @@ class Search:
 
 
 def _have_same_order(own: np.ndarray, other: np.ndarray) -> bool:
-    """Returns whether a tensor is equal in both sequences of samples, as it is in no split."""
+    """Returns whether some tensor, such as the labels, has one irregular sequence on both ranks.
+
+    That would not happen if the ranks had different parts of the data.
+    """
     are_equal = _are_close(own, other).all(axis=0)
     return any(_is_irregular(own[:, part]) for part in np.flatnonzero(are_equal))
 
 
 def _is_irregular(values: np.ndarray) -> bool:
-    """Labels that are sorted, or that take turns, can be the same in each part of a split."""
+    """Returns whether a sequence is neither constant, sorted nor periodic.
+
+    Sorted or periodic labels prove nothing, since they can be the same in each part of a split.
+    """
     distinct, numbers = np.unique(values, axis=0, return_inverse=True)
     numbers = numbers.ravel()
     is_sorted = np.count_nonzero(np.diff(numbers)) < len(distinct) < len(numbers)
@@ -110,14 +122,17 @@ def _is_irregular(values: np.ndarray) -> bool:
 
 
 def samples_of(batch: object) -> np.ndarray:
-    """Returns the projections by which samples are recognized, by sample and tensor."""
+    """Returns a few random projections of each sample, by which it can be recognized.
+
+    The result has the shape (samples, tensors, projections).
+    """
     parts = [_project(part) for part in _parts(batch)]
     parts = [part for part in parts if len(part) == len(parts[0])]
     return np.stack(parts, axis=1) if parts else np.zeros((0, 0, _NUM_PROJECTIONS))
 
 
 def read_samples(batches: Pass) -> np.ndarray:
-    """Reads enough samples that a shuffle, or a split without a seed, has some of them."""
+    """Projects a rank's first samples: enough that a shuffled epoch contains some of them."""
     samples = samples_of(batches.peek())[:0]
     while max(len(samples), batches.position) < _NUM_SAMPLES and batches.peek() is not None:
         more = samples_of(batches.read())

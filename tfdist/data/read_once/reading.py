@@ -12,7 +12,7 @@ class Pass:
 
     Attributes:
         position: The number of batches that `read` has returned.
-        watchers: Are shown all that `read` returns, and may refuse it.
+        watchers: Functions that are called with each result of `read`. They may raise an error.
     """
 
     def __init__(self, iterator: tf.data.Iterator) -> None:
@@ -23,7 +23,7 @@ class Pass:
         self.watchers: list[Callable[[object], None]] = []
 
     def peek(self) -> object:
-        """Returns the next batch and keeps it; None at the end, or if `read` will raise."""
+        """Returns the next batch without consuming it; None at the end, or if `read` will raise."""
         if not self._ahead:
             try:
                 self._ahead.append(self._next())

@@ -8,8 +8,9 @@ rank 1, thread        receive 1 |      receive 2 |      receive 3
 all, steps                      | 1              | 2
 ```
 
-All ranks queue these transfers at the same points of the script, so their order needs no message.
-None is queued beyond the end of an epoch, whose hooks must find the input idle.
+All ranks queue these transfers at the same points of the script, so they agree on their order
+without a message. No transfer is queued beyond the end of an epoch, since the epoch's hooks must
+not run while the input is being read.
 """
 
 from __future__ import annotations
@@ -93,10 +94,12 @@ class ReadOnceInput(BatchSource):
         group = group_of(strategy)
         depth = READ_AHEAD_STEPS
         is_continued = forbids_reading_ahead(call)
-        if is_continued or group.rank:  # other ranks read at most their first batch
+        if is_continued or group.rank:  # other ranks read only their first few batches
             dataset = without_read_ahead(dataset)
         if is_continued and has_checkpoints(call):
-            depth = 0  # a checkpoint would hold random generators that have drawn for later batches
+            # With reading ahead, a checkpoint would save random generators that have already drawn
+            # for later batches.
+            depth = 0
         own = dataset.element_spec
         spec = group.run_setup(lambda: _with_shapes_of_rank_0(own, strategy), default=own)
         return cls(dataset, x, spec, group.world, is_whole, depth)
@@ -110,7 +113,7 @@ class ReadOnceInput(BatchSource):
 
     @functools.cached_property
     def facts(self) -> dict[str, object]:
-        """What shows that ranks have other data, as far as it can be seen without reading."""
+        """The facts that can show, without reading any batch, that ranks have different data."""
         facts = facts_of(self.common_dataset)
         if isinstance(self.x, py_dataset_class()):
             facts["elements"] = count_batches(self.x)
@@ -146,7 +149,10 @@ class ReadOnceInput(BatchSource):
 
 
 def _with_shapes_of_rank_0(spec: object, strategy: tf.distribute.Strategy) -> object:
-    """Keras infers shapes from the first two batches, which may differ between ranks."""
+    """Returns a spec with rank 0's shapes. This is a collective: every rank must call it.
+
+    Keras infers shapes from the first two batches, which may differ between ranks.
+    """
     parts = tf.nest.flatten(spec)
     shapes = [getattr(part, "shape", tf.TensorShape(None)) for part in parts]
     own = json.dumps([None if shape.rank is None else shape.as_list() for shape in shapes])
@@ -182,7 +188,7 @@ class ReadOnceDataset(RankDataset):
         self._follows_rank_0 = self._group.run_setup(self._connect, default=True)
 
     def _connect(self) -> bool:
-        """Returns whether this rank's random generators are in step with those of rank 0."""
+        """Connects to the other ranks; returns whether this rank's generators match rank 0's."""
         cast(BackgroundScatter, inputs_of(self._strategy).scatter).connect()
         own = zlib.crc32(get_seed_state())
         return self._strategy._coordinator.gather("compare random generators", own)[0] == own
@@ -203,14 +209,16 @@ class ReadOnceDataset(RankDataset):
         return _StreamIterator(in_graph, (stream, pipeline), self._strategy, source.elements)
 
     def compare_first_batch(self, batches: Pass, *, is_at_start: bool) -> None:
-        """Refuses input that may be split by rank, before the first batch that is ever read.
+        """Refuses input that the script may have split by rank; see `first_batch`.
 
-        This is a collective: every rank must call it before the first read of each pass.
+        Each input is compared only once, before its first batch is read. This is a collective:
+        every rank must call it before the first read of each pass.
         """
         coordinator = self._strategy._coordinator
         inputs = inputs_of(self._strategy)
         x = self._source.x
-        # Once rank 0 has read more than the others, even a seeded generator is ahead of theirs.
+        # Do not compare an input again: rank 0 has read more of it, so even a seeded generator is
+        # ahead of the other ranks' copies.
         is_new = not self._has_compared and inputs.read_once.get(id(x)) is not x
         is_first = is_at_start and self._checks and is_new
         self._has_compared = True
@@ -233,16 +241,17 @@ class ReadOnceDataset(RankDataset):
         """Returns the first samples of a rank. This is a collective: every rank must call it."""
         text = ""
         if self._source.world.rank == other:
-            if self._source.world.is_elastic:  # its ranks may take over with their copy
+            if self._source.world.is_elastic:  # it may become rank 0, so only peek
                 text = json.dumps(first_batch.samples_of(batches.peek()).tolist())
             else:
                 text = json.dumps(first_batch.read_samples(batches).tolist())
         return np.array(json.loads(self._strategy._coordinator.first_text("read input", text)))
 
     def share_generators(self) -> None:
-        """Brings the random generators that were in step to where the input has left rank 0's.
+        """Copies the state of rank 0's random generators to the ranks that matched it at the start.
 
-        This is a collective: every rank must call it, while the input is idle.
+        Reading the input advances only rank 0's generators. This is a collective: every rank must
+        call it, while the input is idle.
         """
         state = self._group.broadcast_bytes(get_seed_state())
         if self._follows_rank_0 and self._group.global_world.rank:
@@ -320,7 +329,7 @@ class _Stream:
         concurrent.futures.wait(self._pending, timeout_s)
 
     def _meet(self) -> None:
-        """Makes sure that all ranks queue the next transfer, which would otherwise never end."""
+        """Synchronizes the ranks before a transfer, which would hang unless all ranks queue it."""
         try:
             if self._has_begun:
                 self._strategy._coordinator.barrier("read input")
