@@ -1,4 +1,4 @@
-"""The order of the batches of a shuffled `PyDataset`, for a `fit` that resumes within an epoch."""
+"""Records the batch order of a shuffled `PyDataset`, so that `fit` can resume within an epoch."""
 
 import random
 import types
@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from tfdist._compat.keras_version import keras_module
 from tfdist._compat.patches import Patch, patch
 
-# Process-wide, as the module is that it replaces; `shuffle` is that of the `BatchOrder` installed
-# last.
+# Replaces the module `random` in Keras's adapter, so it is process-wide. `shuffle` belongs to the
+# `BatchOrder` that was installed last.
 _random = types.SimpleNamespace(Random=random.Random, shuffle=random.shuffle)
 
 
@@ -30,7 +30,7 @@ class BatchOrder:
     Attributes:
         current: The indices of the batches in the pass that is being read; empty if they are not
             shuffled in this way.
-        replay: Those to use for the next pass, instead of drawing them.
+        replay: The indices to use for the next pass, instead of shuffling.
     """
 
     def __init__(self, *, is_split: bool = False) -> None:

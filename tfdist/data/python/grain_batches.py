@@ -1,6 +1,7 @@
-"""Partial reads of the batches of a grain dataset.
+"""Reads slices of the batches of a Grain dataset, so that a rank loads only its own samples.
 
-Grain is optional and read by its private attributes, hence `Any`.
+Grain is an optional dependency, and is inspected through private attributes, so its objects are
+typed as `Any`.
 """
 
 import copy

@@ -12,10 +12,11 @@ if TYPE_CHECKING:
 
 
 def iterate(loader: DataLoader) -> Iterator[object]:
-    """Returns `iter(loader)`, with workers that are forked from a thread of Python.
+    """Returns `iter(loader)`, with its workers forked from a Python thread.
 
-    A process that is forked from another kind of thread can fail in Python's shutdown, and exit
-    with code 1. PyTorch then raises in the training thread, if that notices the exit first.
+    A process that is forked from a native thread, such as one of tf.data's, can fail while Python
+    shuts down, and exit with code 1. If PyTorch notices that exit, it raises an error in the
+    training thread.
     """
     if not loader.num_workers:
         return iter(loader)

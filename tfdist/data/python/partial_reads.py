@@ -1,4 +1,4 @@
-"""Reads only this rank's shards of batches that support partial reads."""
+"""Reads only this rank's shards, from a source that can load a slice of a batch."""
 
 import hashlib
 import math
@@ -17,7 +17,7 @@ FINGERPRINT_KEY = "tfdist_mark"
 SHARDS_KEY = "tfdist_parts"
 """The keys of an element: the batch's fingerprint, and the shards of this rank's replicas."""
 PLACE_KEY = "tfdist_place"
-"""In an elastic job also: the index of the batch, followed by the layout for which it was read."""
+"""An extra key in an elastic job: the batch's index, followed by `layout_of` the ranks."""
 _EXTRA_READS = 0.05
 _CONTRACT = (
     "`rows(index, start, stop)` must return samples `start` to `stop - 1` of a batch, since each "
@@ -34,9 +34,10 @@ class PartialBatches(Protocol):
 
 
 class ShardReader:
-    """A reader of this rank's shards of each batch.
+    """Reads this rank's shards of each batch.
 
-    Periodically, all ranks also read one common sample and compare it.
+    Ranks read different samples, so they cannot compare their shards. Instead, every few batches,
+    all ranks also read the batch's first sample and compare that.
 
     ```
     2 ranks, batches of 16    batch 0       1     2     3
@@ -44,8 +45,9 @@ class ShardReader:
     rank 1                    0, 8-15       8-15  8-15  0, 8-15
     ```
 
-    It does not use TensorFlow's runtime, so that it works in the worker processes of Keras and
-    grain. `origin` is whatever else must be equal on all ranks, such as the seed of a shuffle.
+    The reader does not use TensorFlow's runtime, so that it works in the worker processes of Keras
+    and Grain. `origin` describes anything else that must be equal on all ranks, such as the seed of
+    a shuffle.
     """
 
     def __init__(self, batches: PartialBatches, world: World, origin: str = "") -> None:
@@ -61,7 +63,7 @@ class ShardReader:
             self.read(index, *shard_bounds(count, replica, world.num_replicas))
             for replica in world.parts
         )
-        # All ranks read the first sample of so few batches that they read at most 5 % more.
+        # Compare rarely enough that the extra samples add at most 5% to a rank's reads.
         is_compared = index % math.ceil(world.size / (_EXTRA_READS * max(count, 1))) == 0
         sample = self.read(index, 0, 1) if is_compared else ()
         compared = sample if self._is_deterministic else _labels(sample)
@@ -75,7 +77,7 @@ class ShardReader:
         return element
 
     def reread(self, index: int, world: World) -> dict[str, object]:
-        """Reads a batch for a new set of ranks, which also applies to later batches."""
+        """Reads a batch again for a new set of ranks, which also applies to later batches."""
         self.world = world
         return self[index]
 

@@ -1,4 +1,9 @@
-"""Keeps the order of PyTorch's `DataLoader` equal on all ranks, and over a restart."""
+"""Keeps the order of PyTorch's `DataLoader` equal on all ranks, and across a restart.
+
+A loader draws its order from random generators, whose states may differ between ranks. So ranks
+take rank 0's states before they read, and checkpoints store the states at the start of the current
+pass.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,11 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
 GeneratorStates: TypeAlias = dict[str, str]
-"""States in base64: "torch", "global" for Python and NumPy, and "0", "1" ... for loaders' own."""
+"""Generator states in base64.
+
+The keys are "torch" for PyTorch's default generator, "global" for those of Python and NumPy, and
+"0", "1" and so on for generators that belong to loaders.
+"""
 
 
 class PassState(TypedDict):
@@ -40,7 +49,7 @@ class PassState(TypedDict):
 
 
 class TorchState(TypedDict):
-    """The PyTorch data of a `fit`. The field names are checkpoint keys."""
+    """The state of a `fit`'s PyTorch input. The field names are checkpoint keys."""
 
     generators: GeneratorStates
     has_validated: bool
@@ -48,14 +57,17 @@ class TorchState(TypedDict):
 
 
 class TorchInput:
-    """The random state behind the input `x` of one epoch iterator.
+    """Manages the random state behind the input `x` of one Keras epoch iterator.
 
-    If `x` is a `DataLoader`, Keras's adapter iterates this object in its place, in a thread of
-    tf.data that reads ahead. A loader cannot seek, so a pass resumes by loading its batches again
-    from the generators' states at its start. Of other inputs only PyTorch's default generator is
-    saved, which their transforms may use. If the job `has_clients`, as in federated averaging, its
-    training data is this rank's own and is left alone. If it `is_read_once`, only rank 0 loads
-    batches, in any order.
+    If `x` is a `DataLoader`, Keras's adapter iterates this object instead, in a thread of tf.data
+    that reads ahead. A loader cannot seek. So to resume a pass, the generators are reset to their
+    states at the start of that pass, and its batches are loaded again.
+
+    For any other input, only PyTorch's default generator is saved, since the input's transforms may
+    use it.
+
+    With `has_clients`, as in federated averaging, the training data differs between ranks and is
+    left alone. With `is_read_once`, only rank 0 loads batches, so their order need not be fixed.
     """
 
     def __init__(
@@ -98,8 +110,8 @@ class TorchInput:
     def inspecting(self, training: TorchInput | None) -> Iterator[None]:
         """Returns the context in which Keras loads a few batches to learn their shapes.
 
-        `training` is the input of the `fit` that this input validates, if any. With a loader, this
-        is a collective: every rank must enter it.
+        If this input is the validation data of a `fit`, `training` is that `fit`'s training input.
+        With a loader, this is a collective: every rank must enter it.
         """
         if self._loader is not None and self._group.global_world.has_peers:
             _refuse_distributed_sampler(self._loader, self._group)
@@ -124,7 +136,7 @@ class TorchInput:
             adapter._dataloader = self
 
     def share(self) -> None:
-        """Gives all ranks rank 0's generators, since one may have drawn numbers alone.
+        """Copies rank 0's generator states to all ranks, since some may have drawn more numbers.
 
         With a loader, this is a collective: every rank must call it.
         """
@@ -200,8 +212,8 @@ class TorchInput:
             if resumed["sampler_epoch"] is not None and hasattr(self.sampler, "set_epoch"):
                 self.sampler.set_epoch(resumed["sampler_epoch"])
 
-            # Catch up before the last skipped batch is handed out. Until then the training thread
-            # waits, so no callback draws from the rewound generators.
+            # Catch up before yielding the last skipped batch. The training thread waits until then,
+            # so no callback can draw from the rewound generators.
             num_streamed = max(0, min(self._num_skipped, resumed["loaded"]) - 1)
             yield from itertools.islice(batches, num_streamed)
             read_ahead = list(itertools.islice(batches, resumed["loaded"] - num_streamed))
@@ -225,15 +237,15 @@ class TorchInput:
             state["loaded"] += 1
             surplus = []
             if state["loaded"] == length:
-                # A sampler draws once more as it ends. Keras stops at the last batch, so that
-                # would depend on how far each rank has read ahead.
+                # A sampler draws once more as it ends, so end it now. Keras stops at the last
+                # batch, and otherwise that draw would depend on how far each rank has read ahead.
                 surplus = list(itertools.islice(batches, 1))
             yield batch
             yield from surplus
 
 
 def _refuse_distributed_sampler(loader: DataLoader, group: ProcessGroup) -> None:
-    """Refuses a loader that gives each rank other batches, whatever its generators are.
+    """Refuses a loader whose `DistributedSampler` gives each rank different batches.
 
     This is a collective: every rank must call it.
     """
