@@ -1,9 +1,9 @@
-"""The input of an elastic job.
+"""The input of an elastic job, in which a rank's shards change when workers fail or join.
 
-Each rank decodes its own samples, and keeps what it needs to decode any others. An element holds
-the shards, the layout for which they were decoded, and the undecoded global batch or its index.
-When the ranks change, held and prefetched batches are decoded again, and later batches follow the
-new layout.
+Each rank decodes only its own samples, but keeps what it needs to decode any others. So an element
+holds the decoded shards, the layout of ranks for which they were decoded, and the undecoded global
+batch or its index. When the ranks change, the batches that are already decoded are decoded again,
+and later batches follow the new layout.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ def for_elastic_steps(
     if not source.is_whole:
         # The user has distributed the dataset, outside of a Keras method.
         source = dataclasses.replace(source, is_whole=True)
-    # The step would compare whole samples, which random augmentation may change.
+    # Plain whole batches will do, unless only labels may be compared: the step would compare whole
+    # samples, which random augmentation may change.
     if not source.plan.is_sharded and source.coverage != "labels":
         return RankDataset(source, strategy)
     # Local steps cannot ask other ranks for their longest sample.
@@ -87,7 +88,10 @@ def for_elastic_steps(
 
 
 def as_iterated(data: object, world: World) -> object:
-    """Returns what an elastic job iterates, and so reshuffles, in place of the user's data."""
+    """Returns the dataset that an elastic job iterates in place of the user's dataset.
+
+    Creating iterators over it advances the shuffles as the job's own passes do.
+    """
     if not isinstance(data, tf.data.Dataset):
         return data
     policy = data.options().experimental_distribute.auto_shard_policy
@@ -138,7 +142,10 @@ class _ElasticDataset(RankDataset):
 
 
 class _Pipeline:
-    """The elements of a sharding plan, each mapped for the value of `layout` when it is read."""
+    """The pipeline of a sharding plan, in which the variable `layout` decides the shards.
+
+    Each batch is mapped for the value that `layout` has when the batch is read.
+    """
 
     def __init__(
         self, num_local: int, check: str, coverage: Coverage, origin: int, plan: ShardingPlan
@@ -185,7 +192,7 @@ class _Pipeline:
 
 
 class _MappedInput(_ElasticInput):
-    """A `tf.data` pipeline."""
+    """Elastic input from a `tf.data` pipeline, whose maps run again if the ranks change."""
 
     _input: GlobalInput
 
@@ -248,7 +255,7 @@ class _MappedInput(_ElasticInput):
 
 
 class _PartialReads(_ElasticInput):
-    """The elements of a `ShardReader`."""
+    """Elastic input from a `ShardReader`, which reads a batch again if the ranks change."""
 
     def __init__(
         self, source: BatchSource, group: ProcessGroup, reread: Reread, *, checks: bool

@@ -1,4 +1,8 @@
-"""Splits a pipeline into unmapped global batches and a function that maps a rank's samples."""
+"""Splits a pipeline into unmapped global batches and a function that maps a rank's samples.
+
+The unmapped batches do not depend on the ranks. So when the ranks of an elastic job change, the
+function can map a batch again for the new shards.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,10 @@ from tfdist.data.tfrecords.positions import global_batches
 
 
 class UnmappedBatches(NamedTuple):
-    """Global batches that do not depend on the ranks.
+    """Unmapped global batches, and a function that maps some replicas' shards of a batch.
 
-    `shard(batch, replicas, num_replicas)` returns a dataset of one element, the mapped shards of
-    these consecutive replicas.
+    `shard(batch, replicas, num_replicas)` returns a dataset of one element: the mapped shards of
+    `replicas`, which must be consecutive.
     """
 
     dataset: tf.data.Dataset
@@ -73,7 +77,7 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
 
 @functools.cache
 def _stream() -> int:
-    """Returns the random stream of this process. Its rank would not do: ranks are renumbered."""
+    """Returns this process's random stream. Its rank would not do, since ranks are renumbered."""
     return secrets.randbits(32)
 
 
@@ -94,7 +98,7 @@ def _of_samples(batching: Batching, samples: Unmapped) -> UnmappedBatches:
     ) -> tf.data.Dataset:
         bounds = [shard_bounds(count_samples(batch), replica, num_replicas) for replica in replicas]
         end = bounds[-1][1]
-        # Without a sample there would be no element: one is mapped, and dropped.
+        # An empty range would give no element, so map one sample and drop it later.
         start = tf.minimum(bounds[0][0], end - 1)
         local_samples = tf.data.Dataset.from_tensor_slices(slice_batch(batch, start, end))
         apply_maps = on_element(

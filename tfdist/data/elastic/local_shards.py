@@ -19,21 +19,24 @@ def layout_of(world: World) -> list[int]:
 
 
 class PendingBatch:
-    """A global batch whose `shards()` shards it for the ranks that exist when it is called."""
+    """A global batch that is not sharded yet. `shards()` shards it for the ranks of that moment."""
 
     def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
         self.shards = shards
 
 
 class SentBatch:
-    """A batch that rank 0 sends when `receive()` is called; that returns None after the last."""
+    """A batch that rank 0 has yet to send. `receive()` returns its shards, or None at the end."""
 
     def __init__(self, receive: Callable[[], Sequence[object] | None]) -> None:
         self.receive = receive
 
 
 def received(batches: Sequence[object]) -> list[object]:
-    """Replaces each `SentBatch` by its shards, up to the end of the data. This is a collective."""
+    """Receives each `SentBatch`, and replaces it by a `PendingBatch`. This is a collective.
+
+    The result is shorter than `batches` if the data ends.
+    """
     result = []
     for batch in batches:
         if isinstance(batch, SentBatch):

@@ -1,8 +1,9 @@
-"""Input that rank 0 reads for an elastic job, in which another rank may take its place.
+"""Python input that rank 0 reads for an elastic job, in which rank 0 itself may be lost.
 
-The shards are sent within the step, and so again whenever that is repeated among other ranks. A new
-rank 0 reads its own copy of the input up to the job's position, with the random generators that the
-pass began with. The job continues only if that gives the batches that it has trained on.
+The shards are sent within the step, so they are sent again if the step is repeated with other
+ranks. If rank 0 is lost, its successor restores the random generators from the start of the pass,
+and reads its own copy of the input up to the job's position. The job continues only if that copy
+yields the batches that the job has already trained on.
 """
 
 from __future__ import annotations
@@ -38,7 +39,13 @@ _SAMPLE_BYTES = 1024
 
 
 class History(NamedTuple):
-    """A pass so far: for each tensor of its batches a checksum, and whether its samples differ."""
+    """A summary of the batches that a pass has yielded so far.
+
+    Attributes:
+        position: The number of batches.
+        checksums: For each tensor of a batch, a running checksum over all batches.
+        vary: For each tensor, whether its samples have ever differed within a batch.
+    """
 
     position: int = 0
     checksums: Sequence[int] = ()
@@ -58,7 +65,11 @@ class History(NamedTuple):
         )
 
     def has_samples_of(self, other: History) -> bool:
-        """One tensor that tells samples apart is enough, since others may be augmented."""
+        """Returns whether two histories cover the same samples.
+
+        One matching tensor is enough if it varies between samples, as labels do. The other tensors
+        may be augmented at random.
+        """
         are_equal = [a == b for a, b in zip(self.checksums, other.checksums, strict=False)]
         tells = any(map(min, are_equal, self.vary))
         return self.position == other.position and (all(are_equal) or tells)
@@ -74,7 +85,7 @@ def _starts(tensor: tf.Tensor) -> np.ndarray:
 
 
 class ElasticReadOnceDataset(ReadOnceDataset):
-    """Its iterators yield `SentBatch`, without end.
+    """Elastic input that rank 0 reads. Its iterators yield `SentBatch` without end.
 
     Attributes:
         is_same: Whether this rank's copy of the input has given the job's samples; None until it
@@ -123,8 +134,8 @@ class _Slot:
     """The batch at a position, which rank 0 keeps for as long as its step may be repeated.
 
     Attributes:
-        trained: The latest history of which this rank knows that the job has trained on it.
-        history: That of rank 0, up to and including this batch.
+        trained: The latest history that this rank knows the job to have trained on.
+        history: Rank 0's history, up to and including this batch.
     """
 
     position: int
@@ -134,7 +145,7 @@ class _Slot:
 
 
 class _Stream:
-    """One pass, which this rank reads for as long as it is rank 0."""
+    """One pass over the input. This rank reads and sends the batches while it is rank 0."""
 
     def __init__(
         self,
@@ -172,7 +183,8 @@ class _Stream:
 
     def _receive(self, slot: _Slot) -> Sequence[object] | None:
         """Returns this rank's shards; None at the end. This is a collective."""
-        if self._group.is_joining:  # it is alone, and evaluates to get to the job's `fit`
+        # A joining worker is still alone, and evaluates only to reach the job's `fit`.
+        if self._group.is_joining:
             batch = self._batches.read()
             return None if batch is None else _local_shards(batch, self._strategy)
         subgroup = self._group.split("input", all_ranks)
@@ -182,7 +194,8 @@ class _Stream:
             self._dataset.compare_first_batch(self._batches, is_at_start=True)
         if self._scatter is None:
             self._scatter = Scatter(subgroup.transport)
-        # To compile ahead, recovery pretends to have fewer ranks, and each cuts its own shards.
+        # To compile ahead, recovery simulates fewer ranks. Each rank then gets the whole batch, and
+        # cuts its own shards.
         is_whole = world.size != subgroup.size
         message = self._scatter(lambda: self._messages(slot, subgroup.size, is_whole=is_whole))
         delivery = delivery_of(message, self._spec, 1 if is_whole else world.num_local)
@@ -223,7 +236,11 @@ class _Stream:
         load_states(self._loaders, states)
 
     def _compare_own_first_batch(self) -> None:
-        """Prepares for a loss between two passes, after which there is nothing to compare."""
+        """Checks whether this rank's first batch matches the one that rank 0 has sent.
+
+        If rank 0 is lost between two passes, its successor has no earlier batches to compare, and
+        relies on this result.
+        """
         if self._batches.position:  # this rank has sent it
             self._dataset.is_same = True
             return
