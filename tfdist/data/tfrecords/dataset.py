@@ -102,11 +102,12 @@ def _reader(index: Index, is_permuted: bool) -> Callable[[tf.Tensor], tf.Tensor]
 
 
 def _read_at(path: tf.Tensor, offset: tf.Tensor, size: tf.Tensor) -> tf.Tensor:
-    """Reads one record. TensorFlow's own errors would not name the file."""
+    """Reads one record, with an error that names the file; TensorFlow's errors would not."""
     stored = tf.raw_ops.TFRecordDatasetV2(
         filenames=path, compression_type="", buffer_size=size, byte_offsets=offset
     )
-    # A failure leads to the second input. `concatenate` would retry a missing file for ever.
+    # If the read fails, fall back to an empty string. `concatenate` would retry a missing file for
+    # ever.
     attempts = tf.raw_ops.DirectedInterleaveDataset(
         selector_input_dataset=tf.data.Dataset.range(2)._variant_tensor,
         data_input_datasets=[stored, tf.data.Dataset.from_tensors(b"")._variant_tensor],
@@ -122,7 +123,7 @@ def _read_at(path: tf.Tensor, offset: tf.Tensor, size: tf.Tensor) -> tf.Tensor:
 
 
 def check_files(dataset: tf.data.Dataset) -> None:
-    """Raises if a file has changed that this rank has indexed for a pipeline."""
+    """Raises if one of the files that this rank has indexed for a pipeline has changed since."""
     for source in filter(DatasetInfo.index.is_set, sources(dataset)):
         for file in DatasetInfo(source).index.watched:
             file.check_unchanged()

@@ -57,11 +57,11 @@ class File(NamedTuple):
 
 
 class Index(NamedTuple):
-    """Where the records are, as if the files were joined in their order.
+    """The offsets of all records, counted as if the files were concatenated.
 
     Attributes:
         file_starts: The offset of each file.
-        bounds: The offset of each record, followed by the size of all.
+        bounds: The offset of each record, followed by the total size of the files.
         watched: The files that this rank has indexed, and checks for changes.
     """
 
@@ -141,7 +141,7 @@ def too_many_records() -> InvalidArgumentError:
 
 
 def _malformed(file: File, offset: int, start: bytes) -> InvalidArgumentError:
-    # The length of a first record may begin with the same bytes, so they count only now.
+    # A valid file may begin with these bytes too, so test them only after parsing has failed.
     if start.startswith((_GZIP, *_ZLIB)):
         return InvalidArgumentError(
             "A file is compressed, so its records cannot be read by offset. Write it without "

@@ -1,4 +1,8 @@
-"""The offsets of all records, which the ranks of a job find together."""
+"""Builds the index of `records`: the offset of every record in every file.
+
+Finding the offsets takes one read for each record. So if all ranks list the same files, each rank
+scans some of them, and the ranks exchange the results.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def build_index(paths: Sequence[str]) -> Index:
     """Indexes files. In a job this is a collective, except within `chief_first`."""
     group, coordinator = _jobs[0] if _jobs else (None, None)
     rank, size = (group.global_world.rank, group.global_world.size) if group else (0, 1)
-    is_joining = group is not None and group.is_joining  # the others have long had their index
+    is_joining = group is not None and group.is_joining  # the other ranks have finished indexing
     if coordinator is None or size == 1 or is_joining or is_taking_turns():
         files = _stat(paths)
         return _joined(files, _scan(files, is_reporting=rank == 0), files)

@@ -1,11 +1,14 @@
-"""The integers that stand for records, and batches of them that cost no work for each sample.
+"""Positions: the integers that stand for records until the records are read.
+
+Shuffling all records needs no buffer, since each position holds the key of its pass's permutation:
 
 ```
-a position   the key of its pass << 27 | its place in that pass
+position = key of the pass << 27 | place in the pass
 ```
 
-A cipher turns the place into the number of a record. So any part of a pass is known without the
-rest, and a global batch is a range.
+A cipher with that key turns the place into the number of a record. So any part of a pass can be
+computed without the rest. A global batch is a range of positions, which is created without any work
+for each sample.
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ _ROUNDS = 16  # with TensorFlow's 4, the orders of two keys are correlated
 
 
 class PermutationDataset(dataset_ops.UnaryDataset):
-    """The positions of one pass. Its key comes from the order of a short, ordinary `shuffle`.
+    """The positions of one shuffled pass.
 
-    Seeds, checkpoints and other ranks thus treat it as they do any shuffle.
+    The key of the pass is a hash of the order of a short, ordinary `shuffle`. Seeds, checkpoints
+    and the comparison of ranks therefore treat this dataset as they treat any shuffle.
     """
 
     def __init__(self, shuffle: tf.data.Dataset, length: int) -> None:
@@ -43,7 +47,11 @@ class PermutationDataset(dataset_ops.UnaryDataset):
         return tf.TensorSpec([], tf.int64)
 
     def as_shuffled_range(self) -> tf.data.Dataset:
-        """Returns positions with one key, of which a rank can keep the same ones in each pass."""
+        """Returns an ordinary shuffle of all positions, with a key that is the same in every pass.
+
+        A position then always means the same record, so `shard_input` can give a rank a fixed
+        share.
+        """
         (shuffle,) = self._inputs()
         seed = int(shuffle._seed) + int(shuffle._seed2)
         return tf.data.Dataset.range(self.length).shuffle(self.length, seed % tf.int32.max)
@@ -64,7 +72,7 @@ def number_at(position: tf.Tensor, length: int) -> tf.Tensor:
 
 
 def permuted(position: tf.Tensor, place: tf.Tensor, length: int) -> tf.Tensor:
-    """Applies the permutation of the pass that has a position to any of its places."""
+    """Returns the record number at `place`, in the permutation of the pass of `position`."""
     seed = position // tf.constant([_NUM_PLACES, _NUM_PLACES * 2**16, 2**62], tf.int64)
 
     def encrypt(place: tf.Tensor, last: int) -> tf.Tensor:
@@ -74,14 +82,14 @@ def permuted(position: tf.Tensor, place: tf.Tensor, length: int) -> tf.Tensor:
 
     if (length - 1).bit_count() != 1:
         return encrypt(place, length - 1)
-    # If the last index is a power of two, TensorFlow may return one number twice. So one more is
-    # permuted, and whatever gets it takes its result instead.
+    # If the last index is a power of two, TensorFlow may return one number twice. So permute one
+    # extra index, and encrypt again where the result is that index.
     number = encrypt(place, length)
     return tf.where(number == length, encrypt(number, length), number)
 
 
 def global_batches(batching: Batching, samples: tf.data.Dataset) -> tf.data.Dataset:
-    """Batches samples that are not mapped yet; the positions of records a block at a time."""
+    """Batches unmapped samples. Positions of records are batched from ranges, which is faster."""
     blocks = None if batching.size is None else _blocks(samples, 0, _NUM_PLACES)
     if blocks is None:
         return batching.global_batches(samples)
@@ -89,7 +97,7 @@ def global_batches(batching: Batching, samples: tf.data.Dataset) -> tf.data.Data
 
 
 def _blocks(dataset: tf.data.Dataset, start: int, stop: int) -> tf.data.Dataset | None:
-    """Returns some elements as vectors, if they are positions in ranges."""
+    """Returns elements `start` to `stop` as vectors; None unless they are ranges of positions."""
     kind = kind_of(dataset)
     if isinstance(dataset, PermutationDataset):
         return _ranges(dataset.origins, start, min(stop, dataset.length))
