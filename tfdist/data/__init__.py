@@ -1,18 +1,19 @@
 """Input pipelines for distributed training.
 
-Start with `route`, which decides how an input reaches the replicas, and `routing`, which builds
-that. `batches` defines the shards, and `table` says what each transformation of tf.data allows.
+Start with `route`, which decides how an input reaches the replicas, and `routing`, which builds the
+distributed dataset for that route. `batches` defines the shards, and `table` says how each
+transformation of tf.data can be sharded or split.
 
 ```
 datasets     every rank iterates the same global batches, and decodes only its own shard of each
 read_once    rank 0 runs Python input, and sends the shards
 split        each rank reads only its share, under `shard_input`
-python       sources that load by index, and what keeps PyTorch's loaders in step
-elastic      the same for ranks that may change
+python       sources that load by index, and equal orders for PyTorch's loaders on all ranks
+elastic      input for a job whose ranks may change
 tfrecords    `records`, a source of which a rank can read any part
 ```
 
-`analysis`, `randomness`, `caches` and `checks` serve these routes.
+`analysis`, `randomness`, `caches` and `checks` are used by several of these routes.
 """
 
 from tfdist.data.tfrecords.dataset import records as records

@@ -30,8 +30,8 @@ class BatchSource(Protocol):
     and the clients of federated averaging.
 
     Attributes:
-        common_dataset: The dataset that all ranks have in common, if there is one; it explains a
-            mismatch of fingerprints.
+        common_dataset: The dataset that all ranks have in common, if there is one. It is inspected
+            to explain why the ranks' fingerprints differ.
         is_per_rank: Whether the data is this rank's own, so that other ranks may have more or less.
     """
 
@@ -41,7 +41,10 @@ class BatchSource(Protocol):
     @property
     @abc.abstractmethod
     def dataset(self) -> tf.data.Dataset:
-        """What this rank iterates. Read for each new iterator, so it may change between epochs."""
+        """The dataset that this rank iterates.
+
+        It is fetched again for each new iterator, so it may change between epochs.
+        """
 
     @property
     @abc.abstractmethod
@@ -50,7 +53,10 @@ class BatchSource(Protocol):
 
     @property
     def undecoded(self) -> tf.data.Dataset:
-        """The cheapest dataset that has the shuffles and caches of `dataset`."""
+        """The cheapest dataset that shares the shuffles and caches of `dataset`.
+
+        A resumed run iterates it to replay earlier epochs.
+        """
         return self.dataset
 
     @property
@@ -82,7 +88,7 @@ class BatchSource(Protocol):
         return None
 
     def check_shards(self, shards: Sequence[object]) -> None:
-        """Sees the shards of each batch that is read eagerly. It may be a collective."""
+        """Checks the shards of each batch that is read eagerly. This may be a collective."""
         return None
 
     def batch_like(self, *, may_read: bool) -> object:

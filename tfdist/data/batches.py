@@ -106,7 +106,7 @@ def take_shards(batch: _Batch, replicas: Sequence[int], num_replicas: int) -> tu
 
 
 def _dynamic_sizes(components: Sequence[tf.Tensor]) -> tf.Tensor | None:
-    """Returns a vector of their lengths; None unless all are dense, and of unknown length."""
+    """Returns the components' lengths as a vector; None unless all are dense and dynamic."""
     if not components or not all(map(_has_dynamic_size, components)):
         return None
     ranks = [component.shape.rank for component in components]
@@ -170,7 +170,7 @@ def is_batched(component: object) -> bool:
 def first_rows(component: tf.Tensor, rows: int | tf.Tensor) -> tf.Tensor:
     """Returns up to `rows` leading rows of a dense, ragged or sparse tensor.
 
-    A number that the host has is not copied to a GPU.
+    If `rows` is in host memory, it is not copied to the GPU that holds a dense tensor.
     """
     if not isinstance(component, tf.Tensor):
         return slice_batch(

@@ -1,6 +1,7 @@
-"""Why a rank does more than its share of the input's work, and what the user can do about it.
+"""The reasons why a rank does more than its share of the input's work, and their remedies.
 
-Code decides by a cause, never by its words. `python -m tools.input_rules` writes the manual's list.
+Code must compare causes, never their text. `python -m tools.input_rules` generates the manual's
+list from them.
 """
 
 import enum
@@ -8,7 +9,7 @@ from typing import NamedTuple
 
 
 class Cause(enum.Enum):
-    """A sentence, in which `{}` stands for the detail of a `Reason`, and one with its remedy."""
+    """An explanation and a remedy. In the explanation, `{}` stands for a `Reason`'s detail."""
 
     def __init__(self, explanation: str, remedy: str) -> None:
         self.explanation = explanation
@@ -71,7 +72,7 @@ class Unsharded(Cause):
 
 
 class Unsent(Cause):
-    """Why every rank runs Python input, which must then give all the same samples."""
+    """Why rank 0 cannot read Python input for all ranks, so that every rank must run it."""
 
     DISTRIBUTED_BY_SCRIPT = (
         "The script has distributed this dataset, so ranks may read it at different times",
@@ -175,7 +176,7 @@ class Unsplit(Cause):
 
 
 class Reason(NamedTuple):
-    """A cause as it applies to one input."""
+    """A cause, with the detail that fills in its explanation for one input."""
 
     cause: Cause
     detail: str = ""
@@ -184,5 +185,5 @@ class Reason(NamedTuple):
         return f"{self.cause.explanation.format(self.detail)}."
 
     def with_remedy(self) -> str:
-        """Appends what to write instead."""
+        """Returns the explanation, followed by the remedy if there is one."""
         return f"{self} {self.cause.remedy}." if self.cause.remedy else str(self)

@@ -36,7 +36,7 @@ class DummySamples:
         self._model: weakref.ref[object] | None = None
 
     def lacks_sample(self, model: object, shard: object) -> tf.Tensor:
-        """Returns whether no sample is kept that could stand in for a model's shards."""
+        """Returns whether no dummy is stored that could stand in for this model's shards."""
         model_ref = weakref.ref(model)
         num_tensors = len(tf.nest.flatten(_batched(shard), expand_composites=True))
 
@@ -63,9 +63,9 @@ class DummySamples:
         Args:
             shard: The shard of this rank's first replica, which may be empty.
             device: The device that holds the shard.
-            to_ranks: Whether all ranks take the sample of the first one that has any; must be equal
-                on all ranks.
-            to_devices: Whether another replica of this rank needs it.
+            to_ranks: Whether all ranks take the sample of the first rank that has one. It must be
+                equal on all ranks.
+            to_devices: Whether another replica of this rank needs the sample.
         """
         # Count on the device: counting on the host would copy the shard there.
         with outside_xla(), tf.device(device):
@@ -96,7 +96,7 @@ class DummySamples:
                 _encode(sample), "share a sample with replicas that have none"
             )
             sample = _decode(encoded)
-        if sample:  # else the iterator of per-rank data has left one for this step
+        if sample:  # otherwise keep the sample that the per-rank iterator has stored
             self._sample = sample
         return np.array(True)
 
@@ -109,10 +109,10 @@ class DummySamples:
         *,
         may_invent: bool,
     ) -> _Batch:
-        """Returns the shard, or the dummy if it is empty.
+        """Returns the shard, or the dummy if the shard is empty.
 
-        If no sample of its shape was received, `may_invent` allows a dummy filled with ones, which
-        needs a shard for which `is_numeric` holds. Otherwise the shard stays empty.
+        If no sample of the right shape was received, the shard stays empty. With `may_invent`, it
+        gets a dummy filled with ones instead; `is_numeric` must then hold for the shard.
         """
         components = _batched(shard)
         is_static = components[0].shape[0] == 0
@@ -199,7 +199,8 @@ def _is_on_gpu(component: Samples, device: str) -> bool:
 def _append(shard: tf.Tensor, samples: tf.Tensor) -> tf.Tensor:
     """Appends samples to a shard.
 
-    An empty shard of per-rank data has 0 for each unknown length, and takes those of `samples`.
+    An empty shard of per-rank data has length 0 on each dynamic axis, so it is first reshaped to
+    the lengths of `samples`.
     """
     shape = shard.shape
     if not shape[1:].is_fully_defined():

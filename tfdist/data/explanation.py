@@ -1,4 +1,4 @@
-"""The text of `explain_input`."""
+"""Writes the text of `strategy.explain_input`, which says how an input would be distributed."""
 
 import dataclasses
 
@@ -24,7 +24,7 @@ _MAY_FALL_BACK = (
 
 
 def explain_input(x: object, strategy: tf.distribute.Strategy) -> str:
-    """Describes the route that an input would take in `fit`. It sends nothing."""
+    """Describes the route that an input would take in `fit`, without communicating."""
     if isinstance(x, tf.distribute.DistributedDataset):
         return "The script has distributed this dataset. Pass the original one to see how."
     facts = _facts_of_fit(x, strategy)
@@ -79,7 +79,8 @@ def explain_split(dataset: tf.data.Dataset, world: World) -> str:
         share = split_pipeline(dataset, world)
     originals = set(sources(dataset))
     kinds = [kind_of(source) for source in sources(share.dataset) if source in originals]
-    # It costs nothing, and readers of files create one that the user has not written.
+    # Omit `from_tensor_slices`: it costs nothing, and file readers create one that the user has not
+    # written.
     repeated = [name_of(kind) for kind in kinds if kind != "tensor_slice"]
     verb = "reads" if share.readers_per_file == 1 else "keeps"
     unit = "whole batches" if share.layout.batch_size is None else "its shard of each batch"

@@ -1,4 +1,4 @@
-"""Tells the user once when training waits for input that a rank reads in full."""
+"""Tells the user, once, if training waits for input that `shard_input` could divide among ranks."""
 
 import logging
 import time
@@ -15,7 +15,7 @@ _MIN_SHARE = 0.2
 
 
 class InputWait:
-    """Measures which share of the time of training steps goes to reading their batches."""
+    """Measures the fraction of training time that steps spend waiting for their batches."""
 
     def __init__(self) -> None:
         self._clock = StepClock()
@@ -27,7 +27,11 @@ class InputWait:
         return self._clock.reading(read)
 
     def watching(self, steps: Iterator[_Value], *, skips_first: bool) -> Iterator[_Value]:
-        """Yields the steps of an epoch; the first of a `fit` is traced, and fills buffers."""
+        """Yields the steps of an epoch, and times each.
+
+        `skips_first` leaves the first step untimed, since the first step of a `fit` traces the
+        model and fills the input's buffers.
+        """
         clock = self._clock
         for number, step in enumerate(steps):
             if self._has_reported or (skips_first and number == 0):

@@ -1,4 +1,8 @@
-"""Decides how an input reaches the replicas. It is a pure function of the facts."""
+"""Decides how an input reaches the replicas.
+
+The route depends on the input, the strategy's options and the running Keras method. `routing`
+collects these as `Facts`, and `choose_route` is a pure function of them.
+"""
 
 import dataclasses
 import enum
@@ -8,7 +12,7 @@ from tfdist.data.causes import Reason, Unsent
 
 
 class Kind(enum.Enum):
-    """What the user has passed; the value names it in a sentence."""
+    """The kind of input that the user has passed. The value is its name in messages."""
 
     ARRAYS = "the arrays"
     DATASET = "the dataset"
@@ -35,21 +39,24 @@ class Route(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Facts:
-    """All that decides the route.
+    """Everything that decides the route of an input.
 
     Attributes:
         policy: The name of a dataset's `AutoShardPolicy`.
-        is_opaque: Whether it runs code of which ranks might get other results, such as Python.
-        has_sharded_records: Whether it reads `records`, and a rank maps only its own by default.
-        why_unsent: What in the input keeps rank 0 from reading it for all.
-        why_unsplit: Why an attempt to split it has failed.
+        is_opaque: Whether the input runs code that might give each rank other results, such as
+            Python.
+        has_sharded_records: Whether the input uses `records`, and default sharding already lets a
+            rank read and map only its own records.
+        why_unsent: What in the input keeps rank 0 from reading it for all ranks.
+        why_unsplit: Why an attempt to split the input has failed.
         method: The running Keras method; empty in a custom loop.
-        is_argument: Whether it is that method's input, and not distributed by the script.
+        is_argument: Whether the input was passed to that method, and not distributed by the script.
         has_peers: Whether there are other ranks, or may be later.
         has_transport: Whether ranks can send each other messages in the background.
-        is_of_clients: Whether it is the training data of federated averaging.
+        is_of_clients: Whether the input is the training data of federated averaging.
         is_undivided: Whether each batch goes to one rank, as with `Asynchronous`.
-        needs_global_batches: Whether the step shards them, as in an elastic job.
+        needs_global_batches: Whether the step takes whole batches and shards them itself, as in an
+            elastic job.
     """
 
     kind: Kind = Kind.DATASET
@@ -73,7 +80,7 @@ class Facts:
 
 
 class Choice(NamedTuple):
-    """A route, with the reasons why none that saves more work applies."""
+    """A route, and the reasons why no route that saves more work applies."""
 
     route: Route
     reasons: tuple[Reason, ...] = ()
@@ -82,7 +89,8 @@ class Choice(NamedTuple):
 def choose_route(facts: Facts) -> Choice:
     """Returns the first route that applies.
 
-    `Route.SPLIT` is an attempt. If it fails, ask again with `why_unsplit`.
+    Whether an input can be split is known only after trying. If the split fails after a result of
+    `Route.SPLIT`, call this again with `why_unsplit` set.
 
     Example:
         >>> job = {"method": "fit", "is_argument": True, "num_ranks": 2, "has_peers": True}

@@ -83,7 +83,7 @@ def facts_of_call(kind: Kind, call: Call | None, strategy: tf.distribute.Strateg
 
 
 def with_dataset(facts: Facts, dataset: tf.data.Dataset) -> Facts:
-    """Adds what a dataset shows."""
+    """Returns `facts` completed by what inspecting the dataset shows."""
     is_opaque = calls_stateful_python(dataset) or _draws_differently(dataset)
     why_unsent = None
     if is_opaque and not can_send(dataset.element_spec):
@@ -109,7 +109,7 @@ def _has_sharded_records(dataset: tf.data.Dataset, *, may_draw: bool) -> bool:
 
 
 def _draws_differently(dataset: tf.data.Dataset) -> bool:
-    """Returns whether all ranks would run an operation whose numbers they cannot share."""
+    """Returns whether every rank would run a random operation that ranks cannot seed alike."""
     if not has_unshared_draws(dataset):
         return False
     plan = plan_sharding(read_chain(dataset, may_draw=True))
@@ -117,7 +117,7 @@ def _draws_differently(dataset: tf.data.Dataset) -> bool:
 
 
 def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strategy) -> RankDataset:
-    """Returns the distributed dataset that the route gives.
+    """Chooses the route of a dataset, and returns the distributed dataset for that route.
 
     This is a collective: every rank must call it.
     """
@@ -214,7 +214,7 @@ def _report_global_map(
     source: GlobalInput, dataset: tf.data.Dataset, strategy: tf.distribute.Strategy
 ) -> None:
     call = current_call()
-    # It is not for datasets that Keras creates from arrays, nor for each `evaluate`.
+    # Do not report datasets that Keras creates from arrays, nor those of each `evaluate`.
     is_user_dataset = call is None or (call.method == "fit" and call.arguments.get("x") is dataset)
     # `shard_input` has a notice of its own.
     reports = is_user_dataset and not inputs_of(strategy).options.shard_input

@@ -1,4 +1,9 @@
-"""Plans which transformations of an input pipeline a rank applies to its own samples only."""
+"""Plans which transformations of an input pipeline a rank applies to its own samples only.
+
+By default every rank iterates the same dataset and keeps its shard of each batch. Run as written,
+the pipeline would decode all samples on every rank. The plan finds the maps that can wait until the
+shard has been taken, and `datasets.sharded_map` rebuilds the pipeline accordingly.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +28,9 @@ _TIMES_LARGER = 4
 Scope = Literal["global", "unmapped", "local"]
 """The samples to which a rank applies a transformation.
 
-"global" is all samples, "unmapped" is all samples before the upstream `map`, and "local" is the
-rank's own samples.
+- "global": all samples, as written.
+- "unmapped": all samples, but before an upstream `map`, which is deferred.
+- "local": only the rank's own samples.
 """
 
 
@@ -34,13 +40,14 @@ class Node:
 
     kind: str  # such as "map"
     inputs: tuple[Node, ...] = ()
-    # Returns why the transformation needs all samples, or a whole batch; called at most once.
+    # Returns why the transformation needs all samples, or a whole batch. It may be costly, so it is
+    # evaluated on demand.
     why_global: Callable[[], Reason | None] = lambda: None
     # None if elements differ in shape, so that they cannot be batched.
     element_bytes: int | None = 0
     # The `tf.data.Dataset` that it creates; this module does not import TensorFlow.
     dataset: Any = None
-    # Whether it is the last of those that `records` consists of.
+    # Whether this is the `map` that ends a `records` dataset, and reads the records.
     reads_records: bool = False
 
     def walk(self) -> Iterator[Node]:
@@ -67,7 +74,7 @@ class ShardingPlan:
             yield from plan.walk()
 
     def global_nodes(self) -> list[Node]:
-        """Returns the last transformations that are applied to all samples, as written."""
+        """Returns the last global node of each branch; up to there, the pipeline is unchanged."""
         if self.scope == "global":
             return [self.node]
         return [node for plan in self.inputs for node in plan.global_nodes()]
@@ -123,7 +130,8 @@ def _all_global(plan: ShardingPlan) -> ShardingPlan:
 def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
     """Plans a transformation that yields batches.
 
-    `is_end` means that nothing downstream looks into the batches, so they can be padded later.
+    `is_end` means that no later transformation looks into the batches, so their padding can be
+    completed after the pipeline.
     """
     if node.kind in BATCHES:
         reason = None if is_end and node.kind == "padded_batch" else node.why_global()
@@ -144,7 +152,8 @@ def _of_batches(node: Node, *, is_end: bool = True) -> ShardingPlan:
 def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
     """Plans a transformation that yields samples.
 
-    `has_fixed_shards` means that they are batched in this order, so a rank can cache its shards.
+    `has_fixed_shards` means that the samples are batched in this order. A rank then gets the same
+    samples in every pass, and can cache them.
     """
     if node.reads_records:
         return ShardingPlan(node, "local", (ShardingPlan(node.inputs[0], "global"),))
@@ -170,7 +179,8 @@ def _of_samples(node: Node, *, has_fixed_shards: bool = False) -> ShardingPlan:
 def _of_shuffle(node: Node, upstream: ShardingPlan, scope: Scope) -> ShardingPlan:
     """Plans a shuffle.
 
-    Finding its seed generator is costly, so it is rebuilt only to shard a map before it.
+    Rebuilding a shuffle needs its seed generator, which is costly to find. So a shuffle is rebuilt
+    only if that lets a map before it be sharded.
     """
     if not upstream.is_sharded:
         return ShardingPlan(node, "global", (_all_global(upstream),))

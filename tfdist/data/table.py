@@ -1,7 +1,10 @@
 """The transformations of tf.data that tfdist knows, and how each is sharded and split.
 
-Any other transformation runs on all samples, and a pipeline that has one is not split.
-`tfdist.data.datasets.reapply` rebuilds them; this module does not import TensorFlow.
+`Shard` applies by default, where all ranks iterate the same global batches. `Split` applies under
+`shard_input`, where each rank reads only its share of the data. A transformation that is not in the
+table runs on all samples, and keeps its pipeline from being split.
+
+`tfdist.data.datasets.reapply` rebuilds the transformations. This module does not import TensorFlow.
 """
 
 import enum
@@ -9,7 +12,7 @@ from typing import NamedTuple
 
 
 class Shard(enum.Enum):
-    """What a transformation means for the default, in which ranks read the same global batches."""
+    """How default sharding, in which all ranks read the same batches, treats a transformation."""
 
     MAP = "It runs on a rank's own samples, if its function allows that"
     BATCH = "It makes a rank's shards"
@@ -40,7 +43,8 @@ class Transformation(NamedTuple):
 
     Attributes:
         name: What users write, if that is not the row's key.
-        selects: Whether the result of its first function decides which elements follow.
+        selects: Whether the result of its first function decides which elements it yields or
+            groups, as the predicate of `filter` does.
     """
 
     shard: Shard

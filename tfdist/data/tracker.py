@@ -1,4 +1,4 @@
-"""The state that a strategy's inputs share, and all that they need of its steps."""
+"""The state that a strategy's datasets and iterators share with each other and with its steps."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Sync(Protocol):
 
 
 class Argument(NamedTuple):
-    """The input of a Keras method, while Keras makes a dataset of it.
+    """The input `x` of a Keras method, held while Keras converts it to a dataset.
 
     Attributes:
         layout: How a Python source was split, under `shard_input`.
@@ -60,28 +60,29 @@ class Argument(NamedTuple):
 
 
 class InputTracker:
-    """What the steps of a strategy read.
+    """Holds the state of one strategy's inputs. `inputs_of` returns it.
 
     Args:
-        observe: Is shown the shards of each batch.
+        observe: A function that is called with the shards of each batch.
 
     Attributes:
         dummies: Supplies a sample to replicas that have none.
         sync: The sync policy; None without one.
         scatter: Sends the shards of input that rank 0 reads; None outside of a strategy.
-        knows_rank: Whether the script has asked for its rank, by which it may have split its data.
-        has_read_once: Whether rank 0 has read any input for all.
-        read_once: Those inputs, by their id.
+        knows_rank: Whether the script has asked for its rank, and so may have split its data by
+            rank.
+        has_read_once: Whether rank 0 has read any input on behalf of all ranks.
+        read_once: The inputs that rank 0 has read on behalf of all ranks, by their `id`.
         argument: The input that a Keras method is preparing.
         dataset: The user's dataset that was iterated last; None if none was.
-        is_read_once: Whether rank 0 reads that one for all.
+        is_read_once: Whether rank 0 reads `dataset` on behalf of all ranks.
         first_stages: The first rank of each pipeline over ranks; empty without any.
         trains_on_whole_batches: Whether `fit` gives each batch to one rank, instead of sharding it.
         is_sharded: Whether the running step of an elastic job has been given this rank's shard.
         wait: Measures the wait for input, on the rank that would report it.
-        split_facts: What ranks have last compared of an input, in place of its samples.
-        iterator_names: Numbers the iterators of split inputs.
-        notices: The lines about inputs that were logged, such as why one was not split.
+        split_facts: The facts about the current input that ranks compare instead of its samples.
+        iterator_names: A counter that gives each iterator over a split input a distinct number.
+        notices: The notices about inputs that were already logged, so that none is repeated.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class InputTracker:
 
     @contextlib.contextmanager
     def preparing(self, argument: Argument) -> Iterator[None]:
-        """Declares from what Keras makes the next dataset that it distributes."""
+        """Records the input from which Keras makes the dataset that this block distributes."""
         self.argument = argument
         try:
             yield
@@ -131,13 +132,13 @@ class InputTracker:
         return self._group.global_world.is_elastic
 
     def is_undivided(self, call: Call | None) -> bool:
-        """Returns whether the input that is being prepared, or the step's, is never sharded."""
+        """Returns whether this call's batches go to one rank each, instead of being sharded."""
         return self.trains_on_whole_batches and (is_trained_on(call) or self._group.in_local_step)
 
     def reads_global_batches(self, call: Call | None) -> bool:
-        """Returns whether a Keras method's steps get global batches.
+        """Returns whether a Keras method's steps get global batches instead of shards.
 
-        Elastic ranks hold them so that they can take over the samples of a lost rank.
+        Elastic ranks hold global batches so that they can take over the samples of a lost rank.
         """
         if self.is_undivided(call):
             return False
@@ -149,7 +150,7 @@ class InputTracker:
         """Returns what is known of the dataset, as JSON."""
         facts: dict[str, object] = {}
         if self.dataset is not None:
-            # The second is not among the facts that ranks compare, since it changes with each pass.
+            # "reread" is not in `facts_of`, which ranks compare, since it changes with each pass.
             facts = {**facts_of(self.dataset), "reread": rereads_repeated_shuffle(self.dataset)}
         return json.dumps({**facts, **self.split_facts})
 
@@ -158,9 +159,9 @@ class InputTracker:
         self._before_pass = self._group.last_fingerprint
 
     def explain_failure(self, message: str) -> str:
-        """Prefixes an error message with which batch could not be read, and why.
+        """Prefixes an error message with a line that says which batch could not be read, and why.
 
-        Other ranks see only this first line.
+        Other ranks see only that first line.
         """
         rank = 0 if self.is_read_once else self._group.rank
         if self.options.shard_input and not self.is_read_once:  # the position is unknown

@@ -60,8 +60,8 @@ def augment(
     ```
 
     Stateful random ops, such as `tf.random.uniform` and Keras's layers, draw in the order of their
-    calls, so they are reproducible only if every rank applies them to all samples. This function
-    is applied to a rank's own samples only.
+    calls, so they are reproducible only if every rank applies them to all samples. With a seed for
+    each sample, a rank needs to apply `function` only to its own samples.
 
     Args:
         function: Takes a sample, as `map` passes it, and `seed=`, two integers for TensorFlow's
@@ -93,9 +93,10 @@ def augment(
 def per_shard(function: Callable[..., object]) -> Callable[..., object]:
     """States that a function for a `map` after `batch` may run on each shard of a batch.
 
-    A function that combines samples, as MixUp and CutMix do, otherwise makes every rank decode the
-    whole global batch. With this, it combines only samples of one rank, with that rank's own random
-    numbers, so the result depends on the number of ranks. In one process, nothing changes.
+    A function that combines samples, as MixUp and CutMix do, normally makes every rank decode the
+    whole global batch. Wrapped in `per_shard`, it combines only samples of the same rank, with that
+    rank's own random numbers, so the result depends on the number of ranks. In one process, nothing
+    changes.
 
     Args:
         function: Takes a batch of any size, as `map` passes it, and returns as many samples. The
@@ -128,8 +129,9 @@ def cache(
 
     Args:
         filename: The path of the cache.
-        per_rank: True if each rank passes another path, which it then writes as named. False if
-            all pass the same; as with `Dataset.cache`, rank 1 of 4 then writes `filename.rank1of4`.
+        per_rank: True if each rank passes a different path, which is then used unchanged. False if
+            all ranks pass the same path; as with `Dataset.cache`, rank 1 of 4 then writes
+            `filename.rank1of4`.
 
     Returns:
         The argument for `dataset.apply`.
@@ -156,7 +158,7 @@ def cache(
 
 
 def steps_of(dataset: tf.data.Dataset) -> int | None:
-    """Returns the batches in an epoch of a rampable dataset; None if they cannot be counted."""
+    """Returns the number of batches in an epoch of a rampable dataset; None if it is unknown."""
     for inner in sources(dataset):
         if DatasetInfo.ramp.is_set(inner):
             return DatasetInfo(inner).ramp.steps
