@@ -8,19 +8,21 @@ run                         on_fit_setup; ranks share their seeds; each file get
   begin_training            on_timing_begin; on_train_begin; a checkpoint is restored
   for each epoch:
     begin_epoch             on_epoch_begin; the previous epoch's checkpoint is written
-    begin_steps             signals are taken over; ranks compare their weights
+    before_first_step       signals are taken over; ranks compare their weights; sync.begin_epoch
     for each step:
-      before_step
+      before_step           sync.begin_steps
       begin_batch           on_train_batch_begin; the step's learning rate is applied
                             (the step)
       end_batch             on_train_batch_end; Ctrl-C raises; ranks decide whether to stop
-      after_step            a preemption saves and exits; skipped if training stops
-    end_steps               on_stop_training after a stop; all ranks get the same weights
+      after_step            sync.end_steps; a preemption saves and exits; skipped if training stops
+    after_last_step         on_stop_training after a stop; sync.end_epoch makes all weights equal
                             (validation, also after a stop)
     end_epoch               on_epoch_end; ranks decide whether to stop; a preemption saves and exits
                             (on_train_end)
 run                         on_fit_exit; ranks compare their weights
 ```
+
+`sync` is the strategy's `SyncPolicy`.
 
 An error, Ctrl-C or a preemption skips to `on_fit_exit`, without `on_train_end`. Of these, only
 Ctrl-C has ranks compare their weights, just before that hook.
@@ -169,8 +171,12 @@ class Fit:
             self._is_first_epoch = False
             warn_of_known_failures(self._call.callbacks, int(epoch))
 
-    def begin_steps(self, *, is_first_epoch: bool) -> None:
-        """Runs before an epoch's first step."""
+    def before_first_step(self, *, is_first_epoch: bool) -> int | None:
+        """Runs before an epoch's first step.
+
+        Returns:
+            The number of steps that this rank takes, if other ranks take more or fewer; else None.
+        """
         # Signals are taken over only now, since nothing can be lost earlier, and `on_train_begin`
         # may install handlers. There are no callbacks yet if Keras reads a batch to build the
         # model, as it does under other strategies.
@@ -187,6 +193,7 @@ class Fit:
             if is_first_epoch:
                 build_if_any_rank_has(self._model)
             self._runner.compare_weights(self._model)
+        return self._runner.sync.begin_epoch(self._model)
 
     def before_step(self) -> None:
         """Runs before `begin_batch`."""
@@ -226,7 +233,7 @@ class Fit:
         if self._preemption and self._preemption.is_due_after_step():
             self._save_and_exit(self._preemption)
 
-    def end_steps(self, *, has_stopped: bool, end_input: Callable[[], None]) -> None:
+    def after_last_step(self, *, has_stopped: bool, end_input: Callable[[], None]) -> None:
         """Runs after an epoch's last step, before Keras reads the metrics and validates.
 
         Args:
@@ -280,7 +287,7 @@ class Fit:
         preemption.exit(has_saved=bool(self._savers))
 
     def _synchronize_early(self) -> None:
-        """Leaves the script a model to save after Ctrl-C, which skips `end_steps`."""
+        """Leaves the script a model to save after Ctrl-C, which skips `after_last_step`."""
         wait_for_callbacks(self._call.callbacks)
         self._synchronize()
 

@@ -64,12 +64,11 @@ class StepHooks:
             return
 
         fit = Fit.of_call(call)
-        fit.begin_steps(is_first_epoch=not self._has_stepped)
         self._steps = steps
-        runner = runner_of(call.model.distribute_strategy)
-        num_steps = runner.sync.begin_epoch(call.model)  # may differ by rank
+        num_steps = fit.before_first_step(is_first_epoch=not self._has_stepped)
         if num_steps is not None:
             self.set_steps(num_steps)  # type: ignore[attr-defined]
+        runner = runner_of(call.model.distribute_strategy)
         data = self.distributed_dataset
         if runner.inputs.wait and isinstance(data, RankDataset) and data._source.repeats_work:
             steps = runner.inputs.wait.watching(steps, skips_first=not self._has_stepped)
@@ -110,7 +109,7 @@ class StepHooks:
         self._is_in_step = False
         self._end_receiving()
         if call := self._training_call():
-            Fit.of_call(call).end_steps(has_stopped=has_stopped, end_input=self._end_input)
+            Fit.of_call(call).after_last_step(has_stopped=has_stopped, end_input=self._end_input)
 
     def _end_input(self) -> None:
         if self.continued_iterator() is None:  # type: ignore[attr-defined]
