@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
 import numpy as np
@@ -16,6 +15,7 @@ from tfdist.data.analysis.chain import batch_size_of, kind_of, sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.batches import is_batched
 from tfdist.errors import UnsupportedError
+from tfdist.integration.fit.lifecycle import Fit
 from tfdist.integration.fit.loop import fit_data, running_fit
 from tfdist.integration.fit.ramped_input import are_arrays
 from tfdist.step.runner import runner_of
@@ -164,23 +164,15 @@ class StepBatch:
 
     def _peek(self) -> int:
         """Reads the next batch for the step, and returns its size."""
-        model = self._model
-        optional = running_fit().epochs.iterator.get_next_as_optional()
+        call = running_fit()
+        optional = call.epochs.iterator.get_next_as_optional()
         if not optional.has_value():
             raise StopIteration  # as Keras's step does
         batch = optional.get_value()
-        strategy = model.distribute_strategy
+        strategy = self._model.distribute_strategy
         parts = map(strategy.experimental_local_results, tf.nest.flatten(batch))
         shards = next((shards for shards in parts if is_batched(shards[0])), ())
         local_size = np.array([sum(shard.shape[0] for shard in shards)])
         size = int(group_of(strategy).all_gather_stacked(local_size).sum())
-        # Keras's step reads its own batch, and an iterator cannot take one back. So the next call
-        # is given this batch instead of the iterator.
-        step = model.train_function
-
-        def step_on_batch(iterator: Iterator[object]) -> object:
-            model.train_function = step
-            return step(iter([batch]))
-
-        model.train_function = step_on_batch
+        Fit.of_call(call).hand_batch(batch)
         return size

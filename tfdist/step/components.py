@@ -166,8 +166,9 @@ class SyncPolicy(Component):
     def begin_steps(self, model: keras.Model) -> None:
         """Runs before each execution."""
 
-    def wrap_step(self, model: keras.Model) -> None:
-        """Runs after `on_train_batch_begin`, and may replace `train_function` for one call."""
+    def take_batch(self, batch: object) -> object:
+        """Runs in place of each step of `fit` if the policy `is_asynchronous`; returns its logs."""
+        raise NotImplementedError
 
     def end_steps(self) -> None:
         """Runs after each execution, unless a callback ends the epoch there."""

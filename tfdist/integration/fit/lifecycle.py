@@ -12,7 +12,7 @@ run                         on_fit_setup; ranks share their seeds; each file get
     for each step:
       before_step           sync.begin_steps
       begin_batch           on_train_batch_begin; the step's learning rate is applied
-                            (the step)
+                            (the step, or sync.take_batch if the policy is asynchronous)
       end_batch             on_train_batch_end; Ctrl-C raises; ranks decide whether to stop
       after_step            sync.end_steps; a preemption saves and exits; skipped if training stops
     after_last_step         on_stop_training after a stop; sync.end_epoch makes all weights equal
@@ -211,8 +211,13 @@ class Fit:
             run_callbacks()
         if rate:
             rate.begin_step()
-        if self._stopper:  # there are other ranks
-            self._runner.sync.wrap_step(self._model)
+        if self._stopper and self._runner.sync.is_asynchronous:  # another rank may take this step
+            self._replace_next_step(lambda batches: self._runner.sync.take_batch(next(batches)))
+
+    def hand_batch(self, batch: object) -> None:
+        """Has the step that begins train on a batch that was already read from its iterator."""
+        step = self._model.train_function
+        self._replace_next_step(lambda batches: step(iter([batch])))
 
     def end_batch(self, run_callbacks: _RunCallbacks, batch: int) -> None:
         """Runs `on_train_batch_end`, and decides what Keras then reads as `stop_training`."""
@@ -268,6 +273,21 @@ class Fit:
             # A `fit` that stops early anyway runs to its end, or a restart would train on.
             if not stops:
                 self._save_and_exit(self._preemption)
+
+    def _replace_next_step(self, replacement: Callable[[Iterator[object]], object]) -> None:
+        """Has Keras call `replacement` once in place of `train_function`.
+
+        Keras's step reads its own batch from an iterator, which cannot take a batch back, and
+        there is no hook between reading a batch and training on it.
+        """
+        model = self._model
+        step = model.train_function
+
+        def call_once(batches: Iterator[object]) -> object:
+            model.train_function = step  # first, since `replacement` may call it or raise
+            return replacement(batches)
+
+        model.train_function = call_once
 
     def _set_up(self) -> None:
         for callback in tf.nest.flatten(self._call.arguments.get("callbacks")):

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NoReturn
 
 import numpy as np
@@ -158,17 +158,10 @@ class ParameterServerPolicy(LocalStepPolicy):
         self._rules.setdefault(model, WriteRules(self._counters))
         self._runner.initial_values.broadcast_new()
 
-    def wrap_step(self, model: keras.Model) -> None:
-        step = model.train_function
-
-        def take_batch(iterator: Iterator[object]) -> object:
-            model.train_function = step
-            batch = next(iterator)
-            worker = self._worker or self._open_epoch(batch)
-            worker.read(batch)
-            return self._logs
-
-        model.train_function = take_batch
+    def take_batch(self, batch: object) -> object:
+        worker = self._worker or self._open_epoch(batch)
+        worker.read(batch)
+        return self._logs
 
     def computing(self, step: Step) -> contextlib.AbstractContextManager[None]:
         if not step.is_asynchronous:
