@@ -65,7 +65,7 @@ def describe(api_page):
     for package in [member for member in map(resolve, names) if hasattr(member, "__path__")]:
         names += [
             f"{package.__name__}.{name}"
-            for name, value in vars(package).items()
+            for name, value in inspect.getmembers(package)
             if _is_our_class(value)
         ]
     for name, members in _DIRECTIVE.findall(api_page):

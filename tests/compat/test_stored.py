@@ -2,6 +2,7 @@
 release.
 """
 
+import inspect
 import json
 import logging.handlers
 import pathlib
@@ -159,7 +160,7 @@ def test_a_checkpoint_of_format_2_is_refused_for_another_model(tmp_path):
 
 @pytest.mark.every_stack
 def test_every_callback_is_in_the_stored_training(tmp_path):
-    public = {name for name, value in vars(tfdist.callbacks).items() if isinstance(value, type)}
+    public = {name for name, _ in inspect.getmembers(tfdist.callbacks, inspect.isclass)}
     assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {
         "CheckpointAndResume",
         "LargeBatch",  # no release has stored its state yet

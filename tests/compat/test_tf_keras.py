@@ -26,6 +26,22 @@ from tfdist.errors import InvalidArgumentError, LaunchError
 # In batches of 8, the last one has 3 samples: the replicas' shares differ.
 X = np.random.default_rng(0).normal(size=(19, 4)).astype("float32")
 Y = X[:, :1] * X[:, 1:2]
+# A strategy imports these if its options ask for them, and so before the program has a model.
+CHOSEN_BY_OPTIONS = (
+    "comm.reducers.elastic",
+    "comm.reducers.subgroup",
+    "comm.reducers.to_owner",
+    "elastic.control_plane",
+    "elastic.recovery",
+    "pipeline.stage_ranks",
+    "sharding.optimizer_sharding",
+    "sharding.redundant",
+    "sharding.weights.stages",
+    "sharding.weights.weight_sharding",
+    "strategy.elastic_backend",
+    "sync.policies.registry",
+    "sync.policies.stage_state",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -103,6 +119,8 @@ def tf_keras_program():
         side_effect=AssertionError("Keras was chosen before the program used one"),
     ):
         strategy = tfdist.distribute()
+        for name in CHOSEN_BY_OPTIONS:
+            importlib.import_module(f"tfdist.{name}")
         next(
             iter(
                 strategy.experimental_distribute_dataset(

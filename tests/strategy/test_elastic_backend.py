@@ -17,13 +17,13 @@ from tests.support.elastic.fit import Death, Slow, train_long
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
 from tfdist.cluster.launch import COLLECTIVES, DROP_SLOW, JOINING, read_launch
-from tfdist.strategy import assembly
+from tfdist.strategy import elastic_backend
 from tfdist.strategy.elastic_backend import can_use_horovod
 
 
 def train_with(vote, backend, death_step=999):
     expected = plain_reference("long elastic fit", train_long)
-    with mock.patch.object(assembly, "can_use_horovod", return_value=vote):
+    with mock.patch.object(elastic_backend, "can_use_horovod", return_value=vote):
         strategy = tfdist.distribute()
     assert f"backend {backend}" in strategy.gradient_path
     actual = train_long([Slow(), Death(death_step, "callback")])
@@ -49,7 +49,7 @@ def test_one_rank_without_it_keeps_all_on_tcp_and_so_a_worker_that_joins():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "tensorflow", most=2))
 def test_a_named_backend_stays():
-    with mock.patch.object(assembly, "can_use_horovod", return_value=True):
+    with mock.patch.object(elastic_backend, "can_use_horovod", return_value=True):
         assert "backend tcp" in tfdist.HierarchicalStrategy(communicator="tcp").gradient_path
 
 

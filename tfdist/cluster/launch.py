@@ -73,6 +73,12 @@ def start_timeout_s(
         ) from error
 
 
+def min_ranks(environ: Mapping[str, str]) -> int | None:
+    """Returns the value of `tfdist run --min-np`; None without that option."""
+    text = environ.get(MIN_RANKS)
+    return int(text) if text else None
+
+
 def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
     """Returns this process's slot on its host and the slot count; None if the launcher set none."""
     slot, _, count = environ.get(LOCAL_SLOT, "").partition("/")

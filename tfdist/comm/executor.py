@@ -1,5 +1,7 @@
 """Divides collectives into buckets, and sends their messages in one order on all ranks."""
 
+from __future__ import annotations
+
 import collections
 import contextlib
 import dataclasses
@@ -7,7 +9,7 @@ import functools
 import itertools
 from collections.abc import Callable, Sequence
 from copy import copy as shallow_copy
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -29,13 +31,11 @@ from tfdist.comm.reducers.base import (
     Steps,
     when_due,
 )
-from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.native import NativeReducer
 from tfdist.comm.reducers.oversized import reduce_in_parts
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.rows import to_shards, unpad_shard
-from tfdist.comm.reducers.to_owner import Chunks, OwnerReducer
 from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import cast, Copies, host_variable, size_bytes
 from tfdist.errors import RankMismatchError, TfdistError
@@ -50,6 +50,10 @@ from tfdist.xla.scopes import (
     is_compiled_for_gpus,
     outside_xla,
 )
+
+if TYPE_CHECKING:
+    from tfdist.comm.reducers.elastic import ElasticReducer
+    from tfdist.comm.reducers.to_owner import OwnerReducer
 
 _Result = TypeVar("_Result")
 _SMALL_BYTES = 32 * 2**10
@@ -392,7 +396,7 @@ class Executor(Sequencer):
             return reducer
         return BackgroundReducer(BlockingAllReduce(self._backend.host))
 
-    def with_compression(self, compression: str) -> "Executor":
+    def with_compression(self, compression: str) -> Executor:
         """Returns an executor that compresses gradients, and shares this one's order of messages.
 
         This is a collective: every rank must call it. Each must have only one device.
@@ -553,6 +557,8 @@ class Executor(Sequencer):
         has_residuals: bool = False,
     ) -> list[tf.Tensor]:
         """Runs a collective to or from the owners, in chunks. Every rank must call it."""
+        from tfdist.comm.reducers.to_owner import Chunks  # only sharding needs it
+
         dtypes = [self._wire_dtype(copies[0].dtype) for copies in values]
         ranks = self._owner_reducer.size
         chunks = Chunks(

@@ -1,9 +1,11 @@
 """A subgroup of the process group, which can be connected again when ranks change."""
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import cast, Literal, TypeAlias, TypeVar
+from typing import cast, Literal, TYPE_CHECKING, TypeAlias, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -14,17 +16,19 @@ from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.p2p.backend import call_on_host, PlannedSubgroup
 from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.backends.subgroup import Subgroup
-from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
-from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.executor import Executor
 from tfdist.comm.reducers.base import is_worth_compressing, run_steps
-from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.packing import join, split
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.reducers.selection import create_subgroup, Groups
-from tfdist.comm.reducers.subgroup import SubgroupReducer
 from tfdist.comm.worker_thread import WorkerThread
 from tfdist.xla.scopes import outside_xla
+
+if TYPE_CHECKING:
+    from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+    from tfdist.comm.backends.tcp.transport import TcpTransport
+    from tfdist.comm.reducers.elastic import ElasticReducer
+    from tfdist.comm.reducers.subgroup import SubgroupReducer
 
 _Result = TypeVar("_Result")
 Partition: TypeAlias = Callable[[Topology], Groups]
@@ -91,6 +95,10 @@ class NamedSubgroup(Subgroup):
             mesh: The connections that outlive a lost rank.
             mesh_ranks: The permanent number of each current rank in the mesh.
         """
+        # Imported here, since only elastic jobs connect over the mesh.
+        from tfdist.comm.backends.tcp.transport import TcpTransport
+        from tfdist.comm.reducers.elastic import ElasticReducer
+
         ranks = self._select(self._partition(world.topology), world)
         peers = [mesh_ranks[rank] for rank in ranks]
         if hasattr(self, "transport"):

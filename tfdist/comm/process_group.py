@@ -1,7 +1,9 @@
 """The process group: all that a feature knows of communication."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import tensorflow as tf
@@ -18,7 +20,6 @@ from tfdist.comm.gather import gather_samples, Samples
 from tfdist.comm.graph_state import graph_state
 from tfdist.comm.mirroring import mirror
 from tfdist.comm.named_subgroup import NamedSubgroup, Partition, Usage
-from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.sparse import begin_sparse
@@ -26,6 +27,9 @@ from tfdist.comm.step_clock import StepClock
 from tfdist.comm.tensors import Copies, gather_strings, Gradient, host_variable
 from tfdist.errors import TfdistError, UnsupportedError
 from tfdist.xla.scopes import is_compiled_for_gpus, outside_xla
+
+if TYPE_CHECKING:
+    from tfdist.comm.reducers.elastic import ElasticReducer
 
 _Batch = TypeVar("_Batch")
 _Result = TypeVar("_Result")

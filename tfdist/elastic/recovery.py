@@ -17,7 +17,7 @@ import tensorflow as tf
 from tfdist._compat.calls import is_running
 from tfdist._compat.keras_version import keras
 from tfdist._compat.variables import training_variables_of
-from tfdist.cluster.launch import JOINED, LEFT_OUT, MIN_RANKS, STATE_REFUSED
+from tfdist.cluster.launch import JOINED, LEFT_OUT, min_ranks, STATE_REFUSED
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
 from tfdist.comm.backends.communicator import Communicator
@@ -103,7 +103,7 @@ class ElasticRecovery(ScriptProgress):
             self._group,
             coordinator,
             lambda: (self._num_fits, self.num_committed),
-            min_ranks,
+            lambda: min_ranks(os.environ),
             is_mpi=is_mpi,
             recoverables=runner.state.recoverables,
         )
@@ -184,7 +184,7 @@ class ElasticRecovery(ScriptProgress):
         result = step()
         if self._precompiles:  # afterwards, since a first step may create variables
             self._precompiles = False
-            precompile(step, model, self._runner, min_ranks() or 1)
+            precompile(step, model, self._runner, min_ranks(os.environ) or 1)
         return result
 
     def wrap_steps(self, model: keras.Model) -> None:
@@ -370,12 +370,6 @@ class ElasticRecovery(ScriptProgress):
         if self._awaits_state:
             os._exit(STATE_REFUSED)  # exit handlers would communicate with the job
         self._control.all_gather_array(np.zeros(1, np.int8))
-
-
-def min_ranks() -> int | None:
-    """Returns the value of `tfdist run --min-np`; None without that option."""
-    text = os.environ.get(MIN_RANKS)
-    return int(text) if text else None
 
 
 def _replicated_state(model: keras.Model) -> list[tf.Variable]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.health.stop_vote import StopVote
 

@@ -1,49 +1,43 @@
-"""Assembles the process group and the step runner of a strategy from its arguments."""
+"""Assembles the process group and the step runner of a strategy from its arguments.
+
+A feature is imported where an option chooses it, so that a plain `fit` loads only the core.
+tests/strategy/test_core_imports.py checks that.
+"""
+
+from __future__ import annotations
 
 import logging
 import os
 import sys
-from typing import NamedTuple
+from typing import NamedTuple, TYPE_CHECKING
 
 from tfdist._compat.versions import is_untested_tensorflow, name_stack
-from tfdist.cluster.launch import is_child_of_rank
+from tfdist.cluster.launch import is_child_of_rank, min_ranks
 from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.communicator import Communicator, create_communicator
 from tfdist.comm.coordinator import Coordinator, DataReport
 from tfdist.comm.process_group import ProcessGroup
-from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
 from tfdist.comm.scatter import BackgroundScatter
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.compression import PowerSGD
 from tfdist.data.caches.cache_files import use_rank_files
 from tfdist.data.checks.diagnosis import explain_difference
 from tfdist.data.datasets.rewrites import redirect_cached_reads
 from tfdist.data.input_wait import InputWait
 from tfdist.data.tfrecords.index import index_together
-from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
-from tfdist.elastic.recovery import ElasticRecovery, min_ranks
 from tfdist.integration.tensorflow_settings import synchronize_process_settings
-from tfdist.pipeline.stage_ranks import StageRanks
-from tfdist.sharding.optimizer_sharding import OptimizerSharding, shard_groups
-from tfdist.sharding.redundant import RedundantSharding
-from tfdist.sharding.store import ShardStore
-from tfdist.sharding.weights.stages import StageWeightSharding
-from tfdist.sharding.weights.weight_sharding import TableSharding, WeightSharding
 from tfdist.step.agreement.checker import StepComparison
 from tfdist.step.runner import StepRunner
 from tfdist.strategy.collectives import create_executor, describe_path, Reduction
 from tfdist.strategy.devices import agree_on_devices, Devices, prepare_devices
-from tfdist.strategy.elastic_backend import can_use_horovod, publish_backend
 from tfdist.strategy.gradient_path import GradientPath, Library, STARTED_EARLY
 from tfdist.strategy.one_api import api_in_use
 from tfdist.strategy.options import Options
 from tfdist.strategy.preflight import versions
-from tfdist.sync.base import create_deferred, eager_arguments, Sync
-from tfdist.sync.federated_averaging import FederatedAveraging
-from tfdist.sync.policies.registry import policy_for
-from tfdist.sync.policies.stage_state import StageState
+
+if TYPE_CHECKING:
+    from tfdist.sync.base import Sync
 
 _log = logging.getLogger(__name__)
 
@@ -73,6 +67,8 @@ def assemble(options: Options) -> Assembly:
     # One process ignores `sync`: see below.
     check_compatible({**features, Feature.BACKGROUND_SYNC: None})
     if backend.is_elastic:
+        from tfdist.elastic.control_plane import ElasticControlPlane, PlaceholderControlPlane
+
         control = ElasticControlPlane(PlaceholderControlPlane() if backend.is_joining else control)
     if control.rank == 0 and name_stack(versions()) == "newer":
         _log.warning(
@@ -96,8 +92,11 @@ def assemble(options: Options) -> Assembly:
 
     topology = devices.topology
     groups = []
-    if not backend.is_elastic:
-        groups = shard_groups(topology, options.shard_weights or options.shard_optimizer)
+    sharding = options.shard_weights or options.shard_optimizer
+    if sharding and not backend.is_elastic:
+        from tfdist.sharding.optimizer_sharding import shard_groups
+
+        groups = shard_groups(topology, sharding)
     has_several_devices = topology.num_replicas > topology.size
     check_compatible(
         {
@@ -137,15 +136,23 @@ def assemble(options: Options) -> Assembly:
     elif options.shard_optimizer:
         _shard_optimizer(runner, coordinator, options, groups, has_local_steps=sync is not None)
     if options.pipelined > 1:
+        from tfdist.pipeline.stage_ranks import StageRanks
+
         owner_groups = [] if options.shard_weights else groups
         runner.updater = StageRanks(
             runner, backend, options.pipelined, owner_groups, has_local_steps=sync is not None
         )
+    recovery = None
     if backend.is_elastic:
-        runner.recovery = ElasticRecovery(
+        from tfdist.elastic.recovery import ElasticRecovery
+
+        runner.recovery = recovery = ElasticRecovery(
             communicator, control, runner, coordinator, executor.host_reducer, options.algorithm
         )
     if sync is not None:
+        from tfdist.sync.policies.registry import policy_for
+        from tfdist.sync.policies.stage_state import StageState
+
         runner.sync = runner.inputs.sync = policy = policy_for(sync)(sync, runner)
         # The policy may still be writing residuals, so its state is saved before "compression".
         runner.state.register(
@@ -156,10 +163,14 @@ def assemble(options: Options) -> Assembly:
     index_together(runner.group, coordinator)
     if world.has_peers:
         redirect_cached_reads()
-    if isinstance(runner.recovery, ElasticRecovery):
-        publish_backend(backend.name, runner.recovery.members, coordinator)
-        runner.recovery.share_start()
+    if recovery is not None:
+        from tfdist.strategy.elastic_backend import publish_backend
+
+        publish_backend(backend.name, recovery.members, coordinator)
+        recovery.share_start()
     if sync is not None:
+        from tfdist.sync.base import create_deferred
+
         create_deferred(sync)  # now that all ranks shuffle and split data alike
     settings = options.settings(backend)
     return Assembly(
@@ -172,12 +183,12 @@ def assemble(options: Options) -> Assembly:
 
 
 def _connect(options: Options) -> Communicator:
-    is_elastic = min_ranks() is not None if options.elastic is None else options.elastic
-    vote = (
-        is_elastic
-        and options.communicator not in ("tcp", "mpi")
-        and can_use_horovod(options.devices, options.algorithm)
-    )
+    is_elastic = min_ranks(os.environ) is not None if options.elastic is None else options.elastic
+    vote = False
+    if is_elastic and options.communicator not in ("tcp", "mpi"):
+        from tfdist.strategy.elastic_backend import can_use_horovod
+
+        vote = can_use_horovod(options.devices, options.algorithm)
     return create_communicator(options.communicator, is_elastic=is_elastic, votes_horovod=vote)
 
 
@@ -185,8 +196,11 @@ def _sync_in_effect(options: Options, size: int, backend: Backend) -> Sync | Non
     """Returns `options.sync`, or None if there will never be a second copy of the model."""
     sync = options.sync
     has_one_copy = size == max(options.pipelined, 1) and not backend.is_elastic
-    # Federated clients are simulated in one process too.
-    if sync is None or not has_one_copy or isinstance(sync, FederatedAveraging):
+    if sync is None or not has_one_copy:
+        return sync
+    from tfdist.sync.federated_averaging import FederatedAveraging
+
+    if isinstance(sync, FederatedAveraging):  # its clients are simulated in one process too
         return sync
     unit = "pipeline" if size > 1 else "process"
     notice(_log, "There is only one %s: sync=%s does nothing.", unit, type(sync).__name__)
@@ -202,6 +216,11 @@ def _shard_optimizer(
     has_local_steps: bool,
 ) -> None:
     """Gives the runner optimizer sharding, which a pipeline over ranks does by itself."""
+    from tfdist.sharding.optimizer_sharding import OptimizerSharding
+    from tfdist.sharding.redundant import RedundantSharding
+    from tfdist.sharding.store import ShardStore
+    from tfdist.sharding.weights.weight_sharding import TableSharding
+
     world = runner.group.global_world
     if world.is_elastic:
         store = ShardStore(runner, coordinator, redundancy=2, per_host=has_local_steps)
@@ -222,6 +241,10 @@ def _shard_weights(
     groups: list[tuple[int, ...]],
 ) -> None:
     """Gives the runner weight sharding, on a store with the settings that the job needs."""
+    from tfdist.sharding.store import ShardStore
+    from tfdist.sharding.weights.stages import StageWeightSharding
+    from tfdist.sharding.weights.weight_sharding import WeightSharding
+
     is_chief = runner.group.rank == 0
     shards_move = backend.is_elastic or options.pipelined > 1
     if options.shard_weights == "hosts" and shards_move and is_chief:
@@ -250,8 +273,12 @@ def _shard_weights(
 
 def _name_eager_arguments(devices: Devices, sync: Sync | None) -> Devices:
     """If TensorFlow has started too early, adds the arguments that did so to the reason."""
-    names = eager_arguments(sync) if sync is not None else []
-    if not names or devices.path.reason != STARTED_EARLY:
+    if sync is None or devices.path.reason != STARTED_EARLY:
+        return devices
+    from tfdist.sync.base import eager_arguments
+
+    names = eager_arguments(sync)
+    if not names:
         return devices
     arguments = ", ".join(f"{name}=lambda: ..." for name in names)
     reason = (
@@ -267,12 +294,11 @@ def _report_path(devices: Devices, backend: Backend, options: Options, rank: int
     if options.features(backend).get(Feature.BACKGROUND_SYNC):
         on_host.append(f"the background all-reduces of {type(options.sync).__name__}")
     topology = devices.topology
-    if (
-        isinstance(options.compressor, PowerSGD)
-        and options.compressor.rank > MAX_UNROLLED_RANK
-        and topology.num_hosts > 1
-    ):
-        on_host.append("PowerSGD's orthogonalization, unless XLA compiles it")
+    if not isinstance(options.compressor, str) and topology.num_hosts > 1:
+        from tfdist.comm.reducers.low_rank import MAX_UNROLLED_RANK
+
+        if options.compressor.rank > MAX_UNROLLED_RANK:
+            on_host.append("PowerSGD's orthogonalization, unless XLA compiles it")
     num_across = topology.num_hosts if topology.is_even else topology.size
     if (
         isinstance(options.compressor, str)

@@ -1,8 +1,10 @@
 """Creates the executor of a strategy, with the backend and the reducers of its gradient path."""
 
+from __future__ import annotations
+
 import logging
 import os
-from typing import NamedTuple
+from typing import NamedTuple, TYPE_CHECKING
 
 from tfdist.cluster.launch import NCCL_OVERLAP
 from tfdist.cluster.notice import notice
@@ -18,18 +20,20 @@ from tfdist.comm.executor import Executor
 from tfdist.comm.local_devices import LocalCollectives, LocalDevices
 from tfdist.comm.reducers.base import BucketReducer
 from tfdist.comm.reducers.device import AfterLocalSum, DeviceReducer
-from tfdist.comm.reducers.elastic import ElasticReducer
 from tfdist.comm.reducers.factory import ReducerFactory
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
 from tfdist.comm.reducers.selection import create_reducer, create_subgroups
 from tfdist.comm.reducers.small import SmallReducer
-from tfdist.compression import PowerSGD
 from tfdist.data.datasets.iterator import are_gpus
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.strategy.devices import Devices
 from tfdist.strategy.gradient_path import GradientPath, Library
 from tfdist.strategy.startup_check import starting_up
 from tfdist.strategy.tensorflow_cluster import keep_nccl_on_loopback
+
+if TYPE_CHECKING:
+    from tfdist.comm.reducers.elastic import ElasticReducer
+    from tfdist.compression import PowerSGD
 
 _log = logging.getLogger(__name__)
 _HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
@@ -137,6 +141,8 @@ def _create_compressed_reducer(
     """
     # Elastic compression is needed even on one host, since others may join.
     if backend.is_elastic and compression != "none":
+        from tfdist.comm.reducers.elastic import ElasticReducer
+
         elastic = ElasticReducer(compression, exact, factory.device)
         return elastic, elastic
     return factory.compressed(exact), None

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Collection
-from typing import Concatenate, get_args, Literal, ParamSpec, TypeVar
+from typing import Concatenate, get_args, Literal, ParamSpec, TYPE_CHECKING, TypeVar
 
 import tensorflow as tf
 
@@ -13,12 +13,15 @@ from tfdist.arguments import check_known, InputCheck
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.reducers.selection import ALGORITHMS
 from tfdist.compatibility import ARGUMENT_CONFLICTS, Feature, Features
-from tfdist.compression import compression_of, config_of, PowerSGD
 from tfdist.errors import ArgumentTypeError, IncompatibleArgumentsError, InvalidArgumentError
 from tfdist.plans.buckets import DEFAULT_FUSION_BYTES
 from tfdist.step.options import StepOptions
-from tfdist.sync.base import Sync
-from tfdist.sync.policies.registry import policy_for
+
+# A feature is imported only if an argument chooses it. Its annotations are quoted one by one, since
+# `__post_init__` needs the others evaluated to find the `bool` fields.
+if TYPE_CHECKING:
+    from tfdist.compression import PowerSGD
+    from tfdist.sync.base import Sync
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
@@ -46,9 +49,9 @@ class Options(StepOptions):
     _: dataclasses.KW_ONLY
     communicator: str | tf.distribute.cluster_resolver.ClusterResolver = "auto"
     fusion_bytes: int = DEFAULT_FUSION_BYTES
-    compression: str | PowerSGD | None = None
+    compression: "str | PowerSGD | None" = None
     algorithm: str = "auto"
-    sync: Sync | None = None
+    sync: "Sync | None" = None
     elastic: bool | None = None
     shard_optimizer: bool | Literal["hosts"] = False
     shard_weights: bool | Literal["hosts"] = False
@@ -57,19 +60,14 @@ class Options(StepOptions):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "pipelined", int(self.pipelined))
-        compression_of(self.compression)  # refuses an unknown one
+        _compressor_of(self.compression)  # refuses an unknown one
         for field in dataclasses.fields(self):
             choices = (True, False) if field.type is bool else _CHOICES.get(field.name)
             if choices is not None:
                 check_known(field.name, getattr(self, field.name), choices)
         self._check_conflicts()
-        if self.sync is not None and not isinstance(self.sync, Sync):
-            raise InvalidArgumentError(
-                "`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).",
-                sync=self.sync,
-            )
         if self.sync is not None:
-            policy_for(self.sync)  # refuses one without a policy, also in one process
+            _check_sync(self.sync)
         if self.fusion_bytes < 0:
             raise InvalidArgumentError(
                 "`fusion_bytes` must be 0 or more.", fusion_bytes=self.fusion_bytes
@@ -97,9 +95,9 @@ class Options(StepOptions):
                 raise IncompatibleArgumentsError(conflict.message, **received)
 
     @functools.cached_property
-    def compressor(self) -> str | PowerSGD:
+    def compressor(self) -> "str | PowerSGD":
         """`compression` as the name of a compressor, or as a `PowerSGD`."""
-        return compression_of(self.compression)
+        return _compressor_of(self.compression)
 
     def settings(self, backend: Backend) -> dict[str, object]:
         """Returns what must be equal on all ranks."""
@@ -107,16 +105,23 @@ class Options(StepOptions):
         names = [field.name for field in dataclasses.fields(self)]
         return {name: getattr(self, name) for name in names if name not in _NOT_COMPARED} | {
             "communicator": backend.name,
-            "compression": config_of(self.compressor),
+            "compression": self._compression_config(),
             "sync": {"class": type(sync).__name__, **sync.get_config()} if sync else None,
         }
+
+    def _compression_config(self) -> str | dict[str, object]:
+        if self.compressor == "none":
+            return "none"
+        from tfdist.compression import config_of
+
+        return config_of(self.compressor)
 
     def features(self, backend: Backend) -> Features:
         """Returns the options as features in the table of `tfdist.compatibility`."""
         return {
             **(self.sync.features if self.sync else {}),
             Feature.COMPRESSION: self.compressor != "none" and self.compressor,
-            Feature.POWER_SGD: isinstance(self.compressor, PowerSGD) and self.compressor,
+            Feature.POWER_SGD: not isinstance(self.compressor, str) and self.compressor,
             Feature.SHARDING: self.shard_optimizer or None,
             Feature.GLOBAL_SHARDING: self.shard_optimizer is True,
             Feature.WEIGHT_SHARDING: self.shard_weights or None,
@@ -130,6 +135,25 @@ class Options(StepOptions):
             Feature.ORDERED_BACKEND: backend.in_order and backend.name,
             Feature.HOROVOD: backend.name == "horovod",
         }
+
+
+def _compressor_of(compression: "str | PowerSGD | None") -> "str | PowerSGD":
+    if compression in (None, "none"):
+        return "none"
+    from tfdist.compression import compression_of
+
+    return compression_of(compression)
+
+
+def _check_sync(sync: object) -> None:
+    from tfdist.sync.base import Sync
+    from tfdist.sync.policies.registry import policy_for
+
+    if not isinstance(sync, Sync):
+        raise InvalidArgumentError(
+            "`sync` must be one of `tfdist.sync`, such as LocalSGD(every_steps=8).", sync=sync
+        )
+    policy_for(sync)  # refuses one without a policy, also in one process
 
 
 def with_arguments_of(

@@ -160,9 +160,8 @@ class Preflight:
     def _prepare_model(
         self, call: Call, dataset: tf.data.Dataset | None, batch_size: int | None
     ) -> None:
-        # Imported late, since they subclass Keras: see `_compat/keras_version.py`.
+        # Imported late, since it subclasses Keras: see `_compat/keras_version.py`.
         from tfdist.integration.optimizers.loss_scale import is_keras_loss_scale
-        from tfdist.mixed_precision import LossScaleOptimizer
 
         optimizer = getattr(call.model, "optimizer", None)
         trains = is_trained_on(call)
@@ -192,6 +191,8 @@ class Preflight:
         make_replica_safe(optimizer)
         adopt(optimizer, self._strategy)
         if is_keras_loss_scale(optimizer):
+            from tfdist.mixed_precision import LossScaleOptimizer
+
             LossScaleOptimizer.take_over(optimizer)
         for component in self._runner.components:
             component.on_call_begin(call, trains=trains)

@@ -9,7 +9,7 @@ import json
 import pickle
 import reprlib
 
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 from tfdist.errors import CommunicationError
 
 # The first byte of a command.

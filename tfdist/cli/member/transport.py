@@ -14,7 +14,7 @@ from pysyncobj.transport import Transport
 
 from tfdist.cli.member.connection import Connection
 from tfdist.cli.member.messages import decode, encode
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 from tfdist.comm.backends.tcp.handshake import call, ServerHandshake
 from tfdist.comm.backends.tcp.listener import bind, Listener
 from tfdist.comm.backends.tcp.ports import split_address

@@ -6,12 +6,13 @@ import abc
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.transport import Transport
 from tfdist.comm.backends.subgroup import Subgroup
 
 if TYPE_CHECKING:  # the command line imports this module without TensorFlow
     import tensorflow as tf
+
+    from tfdist.comm.backends.membership import Membership
 
 
 class Backend(abc.ABC):

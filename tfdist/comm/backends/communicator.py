@@ -16,8 +16,6 @@ from tfdist.cluster.platforms import is_independent, nccl_defaults, TORCHRUN_ID
 from tfdist.cluster.tf_config import read_tf_config, TfConfig
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.backends.control_plane import ControlPlane
-from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
 
 if TYPE_CHECKING:
@@ -141,6 +139,8 @@ def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
     If it cannot, it is refused when it compares its settings with the job's.
     """
     from tfdist.comm.backends.tcp.backend import connect_members  # imports TensorFlow
+    from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+    from tfdist.comm.backends.tcp.transport import TcpTransport
 
     try:
         mesh = connect_members(launch)

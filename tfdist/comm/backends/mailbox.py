@@ -1,9 +1,10 @@
 """The interface of out-of-band messages, which arrive while collectives hang."""
 
 from collections.abc import Iterator
-from typing import Protocol
+from typing import Any, Protocol
 
-from tfdist.comm.backends.tcp.control_messages import Message
+Message = dict[str, Any]
+"""A JSON object."""
 
 
 class Mailbox(Protocol):

@@ -15,8 +15,7 @@ from tfdist.cluster.events import shown_at_once
 from tfdist.cluster.launch import STALL_TIMEOUT, timeout_s
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
-from tfdist.comm.backends.mailbox import Mailbox
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Mailbox, Message
 from tfdist.comm.health.activity import (
     Activity,
     current_frames,

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple, Protocol
 
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 
 _POLL_S = 0.005
 # A channel's clock, the epoch and the batch. It grows, and names the same step on all ranks.

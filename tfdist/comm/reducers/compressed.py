@@ -6,13 +6,12 @@ import tensorflow as tf
 
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import FlatSteps, Message
+from tfdist.comm.reducers.packing import ALIGNED_ELEMENTS
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import variable_on
 from tfdist.compression.base import Compressor
 from tfdist.compression.cast import CastCompressor
 from tfdist.xla.scopes import is_compiled
-
-ALIGNED_ELEMENTS = 16
 
 
 class CompressedCollectives:

@@ -1,18 +1,25 @@
-"""Creates the reducers of compression and sharding, which depend on the topology."""
+"""Creates the reducers of compression and sharding, which depend on the topology.
+
+Every strategy has a factory, so each reducer is imported only when it is created.
+"""
+
+from __future__ import annotations
 
 import dataclasses
 import itertools
+from typing import TYPE_CHECKING
 
 from tfdist.cluster.topology import Topology
 from tfdist.comm.backends.backend import Backend
 from tfdist.comm.reducers.base import BucketReducer
-from tfdist.comm.reducers.compressed import CompressedCollectives, CompressedReduceScatter
 from tfdist.comm.reducers.hierarchical import HierarchicalReducer
-from tfdist.comm.reducers.low_rank import LowRankReducer
 from tfdist.comm.reducers.selection import by_host, create_subgroup, create_subgroups, Groups
-from tfdist.comm.reducers.subgroup import SubgroupReducer
-from tfdist.comm.reducers.to_owner import OwnerReducer
-from tfdist.compression import COMPRESSORS, PowerSGD
+
+if TYPE_CHECKING:
+    from tfdist.comm.reducers.compressed import CompressedReduceScatter
+    from tfdist.comm.reducers.subgroup import SubgroupReducer
+    from tfdist.comm.reducers.to_owner import OwnerReducer
+    from tfdist.compression import Compressor, PowerSGD
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,24 +44,24 @@ class ReducerFactory:
         """Whether compression keeps residuals, which checkpoints store message by message."""
         if not self._compresses:
             return False
-        if isinstance(self.compression, PowerSGD):
-            return True
-        return COMPRESSORS[self.compression]().keeps_error
+        return not isinstance(self.compression, str) or _compressor(self.compression).keeps_error
 
     def compressed(self, exact: BucketReducer) -> BucketReducer:
         """Returns the all-reduce of gradients; `exact` if nothing is compressed."""
         if not self._compresses:
             return exact
-        if isinstance(self.compression, PowerSGD):
-            return LowRankReducer(self.compression, exact, self.device)
+        if not isinstance(self.compression, str):
+            return _low_rank_reducer(self.compression, exact, self.device)
         return HierarchicalReducer(
             *create_subgroups(self.backend, self.topology),
-            COMPRESSORS[self.compression](),
+            _compressor(self.compression),
             self.device,
         )
 
     def to_owners(self, groups: Groups) -> OwnerReducer:
         """Creates the reducer for sharding within groups: all ranks, or those of each host."""
+        from tfdist.comm.reducers.to_owner import OwnerReducer
+
         inside = create_subgroup(self.backend, groups)
         if len(groups) > 1:
             across = create_subgroup(self.backend, list(zip(*groups, strict=True)))
@@ -64,8 +71,10 @@ class ReducerFactory:
 
     def reduce_scatter(self, groups: Groups) -> CompressedReduceScatter | None:
         """Creates the compressed reduce-scatter; None without an elementwise compressor."""
-        if not self._compresses or isinstance(self.compression, PowerSGD):
+        if not self._compresses or not isinstance(self.compression, str):
             return None
+        from tfdist.comm.reducers.compressed import CompressedCollectives, CompressedReduceScatter
+
         if len(groups) == 1:
             hosts, peers = by_host(self.topology, groups)
         else:
@@ -74,7 +83,7 @@ class ReducerFactory:
         inside = create_subgroup(self.backend, hosts)
         across = create_subgroup(self.backend, peers)
         collectives = CompressedCollectives(
-            inside, across, COMPRESSORS[self.compression](), self.device
+            inside, across, _compressor(self.compression), self.device
         )
         order = None
         if len(groups) == 1:
@@ -83,14 +92,28 @@ class ReducerFactory:
 
     def within(self, groups: Groups, rank: int) -> SubgroupReducer:
         """Returns the all-reduce of gradients within this rank's group, through host memory."""
+        from tfdist.comm.reducers.subgroup import SubgroupReducer
+
         backend = self.backend.host
         ranks = next(group for group in groups if rank in group)
         inside, across = create_subgroups(backend, self.topology, groups)
         exact: BucketReducer = HierarchicalReducer(inside, across)
         if not self._compresses or across.size == 1:
             compressed = exact
-        elif isinstance(self.compression, PowerSGD):
-            compressed = LowRankReducer(self.compression, exact)
+        elif not isinstance(self.compression, str):
+            compressed = _low_rank_reducer(self.compression, exact)
         else:
-            compressed = HierarchicalReducer(inside, across, COMPRESSORS[self.compression]())
+            compressed = HierarchicalReducer(inside, across, _compressor(self.compression))
         return SubgroupReducer(ranks, exact, compressed, needs_graph=backend.transport is None)
+
+
+def _compressor(name: str) -> Compressor:
+    from tfdist.compression import COMPRESSORS
+
+    return COMPRESSORS[name]()
+
+
+def _low_rank_reducer(settings: PowerSGD, exact: BucketReducer, device: str = "") -> BucketReducer:
+    from tfdist.comm.reducers.low_rank import LowRankReducer
+
+    return LowRankReducer(settings, exact, device)

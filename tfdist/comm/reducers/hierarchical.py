@@ -1,14 +1,20 @@
 """The hierarchical all-reduce: within hosts, then across them, optionally compressed."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 import tensorflow as tf
 
 from tfdist.comm.backends.subgroup import Subgroup
 from tfdist.comm.reducers.base import BucketReducer, FlatSteps, Message, Steps
-from tfdist.comm.reducers.compressed import ALIGNED_ELEMENTS, CompressedCollectives
-from tfdist.comm.reducers.packing import Packer, unpack
+from tfdist.comm.reducers.packing import ALIGNED_ELEMENTS, Packer, unpack
 from tfdist.comm.reducers.reducer_state import ReducerState
 from tfdist.comm.tensors import Copies
-from tfdist.compression.base import Compressor
+
+if TYPE_CHECKING:
+    from tfdist.comm.reducers.compressed import CompressedCollectives
+    from tfdist.compression.base import Compressor
 
 
 class HierarchicalReducer(BucketReducer):
@@ -31,7 +37,9 @@ class HierarchicalReducer(BucketReducer):
         self._device = device
         self._compressed: CompressedCollectives | None = None
         if compressor is not None:
-            self._compressed = CompressedCollectives(inside, across, compressor, device)
+            from tfdist.comm.reducers import compressed
+
+            self._compressed = compressed.CompressedCollectives(inside, across, compressor, device)
             self.crosses_hosts_once = self._compressed.can_swap
         self._packer = Packer(inside.size * across.size * ALIGNED_ELEMENTS, device=device)
 

@@ -15,6 +15,8 @@ from tfdist.comm.tensors import Copies, host_variable, size_bytes, variable_on
 from tfdist.errors import InvalidArgumentError
 from tfdist.xla.scopes import is_compiled, is_compiled_for_gpus, outside_xla
 
+ALIGNED_ELEMENTS = 16
+"""Each rank's part of a bucket is a multiple of this, as compressors require."""
 _SMALL_BYTES = 2**17
 """Handing a tensor to Python takes as long as copying this much."""
 

@@ -11,15 +11,10 @@ from tfdist.cluster.launch import Launch
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.limits import split_array
-from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.mpi.control_plane import MpiControlPlane
 from tfdist.comm.backends.mpi.transport import ElasticMpiTransport, MpiTransport
 from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.p2p.transport import DEFAULT_CHUNK_BYTES
-from tfdist.comm.backends.tcp.backend import connect_members
-from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
-from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.comm.compute_threads import usable_cores
 from tfdist.errors import LaunchError
 
@@ -58,6 +53,13 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
             "script.py`"
         )
     import mpi4py
+
+    # Imported here, since only an elastic job needs the TCP mesh beside MPI.
+    from tfdist.comm.backends.membership import Membership
+    from tfdist.comm.backends.tcp.backend import connect_members
+    from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
+    from tfdist.comm.backends.tcp.ports import find_addresses, generate_key
+    from tfdist.comm.backends.tcp.transport import TcpTransport
 
     # A failing rank would wait in MPI_Finalize for the others, which could not see that it has
     # failed.

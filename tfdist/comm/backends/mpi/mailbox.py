@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -16,10 +16,11 @@ import numpy as np
 from tfdist.comm.backends.interrupt import Interrupt
 from tfdist.comm.backends.limits import split_array
 from tfdist.comm.backends.p2p.transport import as_bytes, MAX_SLEEP_S, Transport
-from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
 # A message beyond the limit has one request for each of its parts.
 _Request: TypeAlias = "MPI.Request | list[MPI.Request]"

@@ -1,11 +1,13 @@
 """Tensor collectives by our own plans over the TCP mesh."""
 
+from __future__ import annotations
+
 import functools
 import logging
 import math
 import os
 from collections.abc import Sequence
-from typing import cast
+from typing import cast, TYPE_CHECKING
 
 from tfdist.cluster.authentication import find_key, wrong_key_error
 from tfdist.cluster.launch import (
@@ -20,10 +22,8 @@ from tfdist.cluster.launch import (
 from tfdist.cluster.variables import is_loopback
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.backends.interrupt import Interrupt
-from tfdist.comm.backends.membership import Membership
 from tfdist.comm.backends.p2p.backend import HostBackend
 from tfdist.comm.backends.tcp.control_plane import TcpControlPlane
-from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 from tfdist.comm.backends.tcp.handshake import WrongKeyError
 from tfdist.comm.backends.tcp.hosts import is_this_machine
 from tfdist.comm.backends.tcp.mesh import SocketMesh
@@ -31,6 +31,9 @@ from tfdist.comm.backends.tcp.ports import split_address
 from tfdist.comm.backends.tcp.rendezvous import find_peers, warn_if_slow
 from tfdist.comm.backends.tcp.transport import TcpTransport
 from tfdist.errors import InvalidArgumentError, LaunchError
+
+if TYPE_CHECKING:
+    from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +64,8 @@ def connect_elastic(launch: Launch | None) -> tuple[ControlPlane, HostBackend]:
 
 def create_elastic_backend(mesh: ElasticMesh) -> HostBackend:
     """Creates the backend of an elastic job; that of a joining worker has no peers yet."""
+    from tfdist.comm.backends.membership import Membership
+
     backend = _create_backend(mesh, [mesh.rank] if mesh.is_joining else None)
     backend.members = Membership(mesh, backend.reconnect)
     return backend
@@ -86,7 +91,7 @@ def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
     If a rank does not start, it exits so that our launcher may restart the job.
     """
     try:
-        mesh = cast(ElasticMesh, _mesh(launch, key, is_elastic=True))
+        mesh = cast("ElasticMesh", _mesh(launch, key, is_elastic=True))
     except TimeoutError as error:
         if not os.environ.get(MIN_RANKS):
             raise
@@ -122,6 +127,8 @@ def _mesh(launch: Launch | None, key: str = "", *, is_elastic: bool = False) -> 
         with warn_if_slow(launch, timeout_s):
             if not is_elastic:
                 return SocketMesh(launch.rank, addresses, timeout_s, key)
+            from tfdist.comm.backends.tcp.elastic_mesh import ElasticMesh
+
             return ElasticMesh(
                 launch.rank,
                 addresses,

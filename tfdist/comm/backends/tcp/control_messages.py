@@ -5,12 +5,11 @@ import select
 import socket
 import struct
 from collections.abc import Mapping
-from typing import Any
 
+from tfdist.comm.backends.mailbox import Message
 from tfdist.errors import CommunicationError
 
 MAX_BYTES = 2**24
-Message = dict[str, Any]
 _LENGTH = struct.Struct("!I")
 
 

@@ -10,8 +10,8 @@ import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+from tfdist.comm.backends.mailbox import Message
 from tfdist.comm.backends.tcp.control_messages import (
-    Message,
     readable,
     receive_message,
     send_message,

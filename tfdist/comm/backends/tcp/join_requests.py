@@ -6,7 +6,8 @@ import socket
 import weakref
 from collections.abc import Iterable, Mapping
 
-from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_part, send_message
+from tfdist.comm.backends.mailbox import Message
+from tfdist.comm.backends.tcp.control_messages import readable, receive_part, send_message
 from tfdist.errors import CommunicationError
 
 JOIN_CHANNEL = 2**32 - 1

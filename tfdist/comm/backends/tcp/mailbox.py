@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from tfdist.comm.backends.tcp.control_messages import Message
+from tfdist.comm.backends.mailbox import Message
 from tfdist.comm.backends.tcp.mesh import SocketMesh
 
 

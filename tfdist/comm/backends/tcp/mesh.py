@@ -14,7 +14,8 @@ import zlib
 from collections.abc import Collection, Iterable, Sequence
 
 from tfdist.cluster.launch import KEY, secret
-from tfdist.comm.backends.tcp.control_messages import Message, readable, receive_part, send_message
+from tfdist.comm.backends.mailbox import Message
+from tfdist.comm.backends.tcp.control_messages import readable, receive_part, send_message
 from tfdist.comm.backends.tcp.handshake import (
     authenticate,
     ClientHandshake,

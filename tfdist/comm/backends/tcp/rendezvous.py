@@ -31,8 +31,8 @@ from tfdist.cluster.launch import KEY, Launch, MASTER_PORT, secret, START_TIMEOU
 from tfdist.cluster.platforms import INDEPENDENT, read_port
 from tfdist.cluster.slurm import PORTS
 from tfdist.cluster.variables import is_loopback
+from tfdist.comm.backends.mailbox import Message
 from tfdist.comm.backends.tcp.control_messages import (
-    Message,
     readable,
     receive_message,
     receive_part,
