@@ -8,19 +8,21 @@ run                         on_fit_setup; ranks share their seeds; each file get
   begin_training            on_timing_begin; on_train_begin; a checkpoint is restored
   for each epoch:
     begin_epoch             on_epoch_begin; the previous epoch's checkpoint is written
-    begin_steps             signals are taken over; ranks compare their weights
+    before_first_step       signals are taken over; ranks compare their weights; sync.begin_epoch
     for each step:
-      before_step
+      before_step           sync.begin_steps
       begin_batch           on_train_batch_begin; the step's learning rate is applied
-                            (the step)
+                            (the step, or sync.take_batch if the policy is asynchronous)
       end_batch             on_train_batch_end; Ctrl-C raises; ranks decide whether to stop
-      after_step            a preemption saves and exits; skipped if training stops
-    end_steps               on_stop_training after a stop; all ranks get the same weights
+      after_step            sync.end_steps; a preemption saves and exits; skipped if training stops
+    after_last_step         on_stop_training after a stop; sync.end_epoch makes all weights equal
                             (validation, also after a stop)
     end_epoch               on_epoch_end; ranks decide whether to stop; a preemption saves and exits
                             (on_train_end)
 run                         on_fit_exit; ranks compare their weights
 ```
+
+`sync` is the strategy's `SyncPolicy`.
 
 An error, Ctrl-C or a preemption skips to `on_fit_exit`, without `on_train_end`. Of these, only
 Ctrl-C has ranks compare their weights, just before that hook.
@@ -169,8 +171,12 @@ class Fit:
             self._is_first_epoch = False
             warn_of_known_failures(self._call.callbacks, int(epoch))
 
-    def begin_steps(self, *, is_first_epoch: bool) -> None:
-        """Runs before an epoch's first step."""
+    def before_first_step(self, *, is_first_epoch: bool) -> int | None:
+        """Runs before an epoch's first step.
+
+        Returns:
+            The number of steps that this rank takes, if other ranks take more or fewer; else None.
+        """
         # Signals are taken over only now, since nothing can be lost earlier, and `on_train_begin`
         # may install handlers. There are no callbacks yet if Keras reads a batch to build the
         # model, as it does under other strategies.
@@ -187,6 +193,7 @@ class Fit:
             if is_first_epoch:
                 build_if_any_rank_has(self._model)
             self._runner.compare_weights(self._model)
+        return self._runner.sync.begin_epoch(self._model)
 
     def before_step(self) -> None:
         """Runs before `begin_batch`."""
@@ -204,8 +211,13 @@ class Fit:
             run_callbacks()
         if rate:
             rate.begin_step()
-        if self._stopper:  # there are other ranks
-            self._runner.sync.wrap_step(self._model)
+        if self._stopper and self._runner.sync.is_asynchronous:  # another rank may take this step
+            self._replace_next_step(lambda batches: self._runner.sync.take_batch(next(batches)))
+
+    def hand_batch(self, batch: object) -> None:
+        """Has the step that begins train on a batch that was already read from its iterator."""
+        step = self._model.train_function
+        self._replace_next_step(lambda batches: step(iter([batch])))
 
     def end_batch(self, run_callbacks: _RunCallbacks, batch: int) -> None:
         """Runs `on_train_batch_end`, and decides what Keras then reads as `stop_training`."""
@@ -226,7 +238,7 @@ class Fit:
         if self._preemption and self._preemption.is_due_after_step():
             self._save_and_exit(self._preemption)
 
-    def end_steps(self, *, has_stopped: bool, end_input: Callable[[], None]) -> None:
+    def after_last_step(self, *, has_stopped: bool, end_input: Callable[[], None]) -> None:
         """Runs after an epoch's last step, before Keras reads the metrics and validates.
 
         Args:
@@ -262,6 +274,21 @@ class Fit:
             if not stops:
                 self._save_and_exit(self._preemption)
 
+    def _replace_next_step(self, replacement: Callable[[Iterator[object]], object]) -> None:
+        """Has Keras call `replacement` once in place of `train_function`.
+
+        Keras's step reads its own batch from an iterator, which cannot take a batch back, and
+        there is no hook between reading a batch and training on it.
+        """
+        model = self._model
+        step = model.train_function
+
+        def call_once(batches: Iterator[object]) -> object:
+            model.train_function = step  # first, since `replacement` may call it or raise
+            return replacement(batches)
+
+        model.train_function = call_once
+
     def _set_up(self) -> None:
         for callback in tf.nest.flatten(self._call.arguments.get("callbacks")):
             if implements(callback, SetupHook):
@@ -280,7 +307,7 @@ class Fit:
         preemption.exit(has_saved=bool(self._savers))
 
     def _synchronize_early(self) -> None:
-        """Leaves the script a model to save after Ctrl-C, which skips `end_steps`."""
+        """Leaves the script a model to save after Ctrl-C, which skips `after_last_step`."""
         wait_for_callbacks(self._call.callbacks)
         self._synchronize()
 
