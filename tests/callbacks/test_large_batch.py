@@ -45,7 +45,9 @@ def by_hand(method):
     """Returns the optimizer, the momentum of batch normalization and the decay, for 16 times 1."""
     cosine = callbacks.CosineAnnealing(EPOCHS)
     if method == "lars":
-        return LARS(0.1, trust_coefficient=5 / math.sqrt(UPDATES), clipnorm=5.0), 0.6875, cosine
+        # The rate is a float32, and training amplifies the last bit of the coefficient.
+        trust = 5 / math.sqrt(UPDATES) * (1 - 0.9) / float(np.float32(0.1))
+        return LARS(0.1, trust_coefficient=trust, clipnorm=5.0), 0.6875, cosine
     if method == "dgc":
         sparse = {"sparsity": 1 - 10 / UPDATES, "rampup_steps": 13, "dense_below": 1024}
         return DGC(4 * 0.002, clipnorm=5.0, **sparse), 0.6875, cosine

@@ -234,4 +234,4 @@ def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))
     assert "reshuffle it independently" in caplog.text
     assert sorted(map(int, dataset.take_while(lambda number: number < 8))) == list(range(8))
-    assert "Through `take_while`" in caplog.text
+    assert "Because of `take_while`" in caplog.text

@@ -25,7 +25,7 @@ class Unsharded(Cause):
         "Pass `num_parallel_calls`, or put the layer into the model",
     )
     DRAWS_ALIKE = (
-        "The function of `map` draws random numbers, which must be those of one process here",
+        "The function of `map` draws random numbers, and sharding it would change them",
         "Use `tfdist.data.augment`, or put the layer into the model",
     )
     FUNCTION = "The function of `map` {}", ""
@@ -88,7 +88,7 @@ class Unsent(Cause):
     )
     ELEMENTS = "Its elements are not batches of tensors", ""
     CACHED_ORDER = (
-        "`cache` keeps the order of a `shuffle`, which each rank's own loops must find too",
+        "`cache` stores the order of a `shuffle`, so every rank must fill its own cache",
         "Shuffle after `cache`",
     )
 
@@ -125,12 +125,14 @@ class Unsplit(Cause):
         "Shuffle the samples, and apply `map` after any `take`, `skip` or `zip`",
     )
     FEW_FILES = (
-        "A rank's own files would not mix as well, and ranks may not get the same records from one",
+        "There are too few files to give each rank its own, and ranks that share a file may read "
+        "its records in different orders",
         "Use `tfdist.data.records`, write more files, or move shuffles and Python code out of the "
         "function that reads them",
     )
     EQUAL_NAMES = (
-        "The inputs of `{}` vary in order, and no file name or number is known to tell them apart",
+        "The inputs of `{}` may come in varying order, and have no distinct file names or numbers "
+        "to split by",
         "Shuffle only after it; or give it files with distinct names, without a `map` between",
     )
     RANDOM_FILTER = (

@@ -53,8 +53,8 @@ class InputWait:
             self._has_reported = True
             notice(
                 _log,
-                "Training spends %.0f%% of its time waiting for input, which a rank reads in "
-                "full. With tfdist.distribute(shard_input=True), or tfdist.data.records for "
-                "TFRecord files, each reads only its share.",
+                "Training spends %.0f%% of its time waiting for input, because a rank reads the "
+                "whole dataset. With tfdist.distribute(shard_input=True), or tfdist.data.records "
+                "for TFRecord files, each rank reads only its share.",
                 100 * share,
             )

@@ -30,7 +30,6 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.global_input import GlobalInput, has_global_work
 from tfdist.data.datasets.per_rank import is_per_rank, PerRankInput, PreshardedInput
 from tfdist.data.datasets.rewrites import rewrite_for_ranks, stop_at_last_batch
-from tfdist.data.elastic.sent_batches import ElasticReadOnceDataset
 from tfdist.data.python.grain_batches import read_grain
 from tfdist.data.randomness.iteration_count import reshuffles_of
 from tfdist.data.randomness.unseeded import has_unshared_draws
@@ -140,7 +139,11 @@ def distribute_dataset(dataset: tf.data.Dataset, strategy: tf.distribute.Strateg
     if route is Route.READ_ONCE:
         is_whole = facts.needs_global_batches
         source = ReadOnceInput.of(dataset, argument and argument.x, strategy, is_whole=is_whole)
-        return (ElasticReadOnceDataset if facts.is_elastic else ReadOnceDataset)(source, strategy)
+        if facts.is_elastic:
+            from tfdist.data.elastic.sent_batches import ElasticReadOnceDataset
+
+            return ElasticReadOnceDataset(source, strategy)
+        return ReadOnceDataset(source, strategy)
     return RankDataset(_source_of(dataset, route, facts, strategy), strategy)
 
 

@@ -189,7 +189,7 @@ class _Analysis:
         if self.plan.fallback_reason:
             return f"may depend on whole batches ({self.plan.fallback_reason})"
         if self.effects:
-            return f"checks whole batches ({self.effects[0].name})"
+            return f"has a check or side effect that needs whole batches ({self.effects[0].name})"
         if self.causes:
             return f"may depend on whole batches ({self.causes[0].type})"
         for graph in self.plan.graphs:

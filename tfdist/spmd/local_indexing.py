@@ -117,7 +117,7 @@ def _to_local(
     length = node.inputs[index_input].indexed_length
     if length is not None and length.factor is None:  # the plan could not compare the lengths
         rows = tf.cast(indices if indices.shape.rank == 1 else indices[:, 0], tf.int32)
-        message = "A mask selects from a tensor of another length, whose shard has these rows:"
+        message = "A mask and the tensor that it selects from differ in length. Rows of the shard:"
         check(tf.reduce_all((rows >= 0) & (rows < num_rows)), message, num_rows)
     return indices
 

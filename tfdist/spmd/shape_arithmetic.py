@@ -253,7 +253,7 @@ _EVALUATORS: dict[str, Evaluator] = {
     "Const": _constant,
     "DynamicStitch": _dynamic_stitch,
     "Equal": _elementwise(_equal),
-    "ExpandDims": lambda op: [np.expand_dims(op.contents(0), op.constants(1))],
+    "ExpandDims": lambda op: [np.expand_dims(op.contents(0), op.constants(1)[0])],
     "Fill": _fill,
     "FloorDiv": _elementwise(_floor_divide),
     "FloorMod": _elementwise(_modulo),

@@ -113,8 +113,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             separately, and a custom step needs `loss_reduction`. "always" also says that no
             constant of a step stands for the per-replica batch size. Defaults to `True`.
         shard_input: Whether each rank reads only its share of the data in `fit` and `evaluate`.
-            An epoch still has every sample once, at the same global batch size, but in another
-            order. Defaults to `False`: batches hold the samples that one process would see.
+            An epoch still has every sample once, at the same global batch size, but shuffled data
+            comes in another order. Defaults to `False`: batches hold the samples that one process
+            would see.
 
     Raises:
         InvalidArgumentError: If an argument has an unknown value, or a device does not exist or is

@@ -121,5 +121,5 @@ def why_not_per_sample(graph: tf.Graph, *, may_draw: bool = False) -> str:
         return reason
     draws = may_draw and has_draws(graph)
     if draws and not all(tensor.shape[1:].is_fully_defined() for tensor in graph.outputs):
-        return "may draw one shape for whole batches"
+        return "draws random numbers and returns a dynamic shape, which may differ between shards"
     return why_not_independent(graph, has_own_seeds=draws and not has_constant_seed(graph))

@@ -202,7 +202,9 @@ def agree_on_file(cache: tf.data.Dataset, rank: int, on_all_ranks: Callable[[boo
 def discard(file: str) -> None:
     """Deletes one rank's cache file, which does not fit the other ranks' caches, and logs that."""
     notice(
-        _log, "The cache %s is filled anew, since the cache file of another rank is missing.", file
+        _log,
+        "The cache %s is filled again, since another rank's cache is missing or differs.",
+        file,
     )
     for path in (f"{file}.index", *tf.io.gfile.glob(f"{file}.data-*")):
         tf.io.gfile.remove(path)

@@ -17,7 +17,7 @@ from tfdist.cluster.notice import notice
 from tfdist.data.analysis.chain import sources
 from tfdist.data.analysis.resources import original_of
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.elastic.elastic_input import for_elastic_steps
+from tfdist.data.elastic.choice import for_elastic_steps
 from tfdist.data.randomness.iteration_count import advance_nested_shuffles, shuffles_of
 from tfdist.data.randomness.unseeded import distributed_passes, draws_by_pass
 

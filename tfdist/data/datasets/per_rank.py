@@ -193,6 +193,7 @@ def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) ->
 
 def check_own_batch(batch: object, group: ProcessGroup, cause: str) -> None:
     """Refuses a first batch that is the same on all ranks. This is a collective."""
+    # Equal labels suffice, since random augmentation would hide that the images are the same.
     if _is_common(int(fingerprint_of(batch, "all")), group):
         raise _common_data_error(cause)
 
@@ -210,9 +211,10 @@ def _is_common(checksum: int, group: ProcessGroup) -> bool:
 
 def _common_data_error(cause: str) -> UnsupportedError:
     return UnsupportedError(
-        f"With {cause}, each rank trains on its whole dataset, but all ranks have the same, so "
-        "each sample would count several times. Remove it, or give each rank its own samples, as "
-        'with `.shard(strategy.size, strategy.rank)`. If this is intended, pass check_input="off".'
+        f"With {cause}, each rank trains on its whole dataset, but all ranks have the same "
+        "dataset, so each sample would count several times. Remove that setting, or give each rank "
+        "its own samples, as with `.shard(strategy.size, strategy.rank)`. If this is intended, "
+        'pass check_input="off".'
     )
 
 

@@ -41,9 +41,9 @@ from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
 _OTHER_CACHE = (
-    "Through `%s`, this loop cannot read the cache file that `fit` wrote, so its order and random "
-    "values may differ from those of `fit` and `predict`. Use `cache()` in memory. If the dataset "
-    "is older than the strategy, create the strategy first."
+    "Because of `%s`, this loop cannot read the cache file that `fit` wrote, so its order and "
+    "random values may differ from those of `fit` and `predict`. Use `cache()` in memory. If the "
+    "dataset is older than the strategy, create the strategy first."
 )
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
 """A function that takes a user's cache and its rebuilt input, and returns a new cache.

@@ -11,14 +11,14 @@ from __future__ import annotations
 import abc
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import tensorflow as tf
 from tensorflow.python.data.util import structure
 
 from tfdist._compat.calls import current_call, forbids_reading_ahead, is_trained_on
 from tfdist.cluster.world import World
-from tfdist.comm.process_group import EVEN, group_of, is_ours, ProcessGroup
+from tfdist.comm.process_group import EVEN, group_of, ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.analysis.chain import without_read_ahead
@@ -34,6 +34,7 @@ from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 from tfdist.data.datasets.sharded_map import cached_on_dataset
 from tfdist.data.datasets.skipping import Skippable, Skipper
+from tfdist.data.elastic.choice import Reread
 from tfdist.data.elastic.elastic_map import unmapped_batches
 from tfdist.data.elastic.local_shards import layout_of, PendingBatch
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
@@ -41,24 +42,15 @@ from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import ShardingPlan
 from tfdist.data.tracker import inputs_of
 
-Reread = Callable[[int, World], object]
 """The signature of `ShardReader.reread`."""
 _BATCHES_AT_ONCE = 2
 
 
-def for_elastic_steps(
-    dataset: object, strategy: tf.distribute.Strategy, reread: Reread | None
-) -> object:
+def adapt(dataset: RankDataset, strategy: tf.distribute.Strategy, reread: Reread | None) -> object:
     """Adapts the distributed dataset of a Keras method to an elastic job.
 
-    The result yields `PendingBatch` if the job is elastic and there is decoding to shard.
+    The result yields `PendingBatch` if there is decoding to shard.
     """
-    if (
-        not isinstance(dataset, RankDataset)
-        or not is_ours(strategy)
-        or not group_of(strategy).global_world.is_elastic
-    ):
-        return dataset
     source = dataset._source
     group = group_of(strategy)
     check_compatible(

@@ -42,7 +42,8 @@ class File(NamedTuple):
             raise _unreadable(path, error) from None
         if not stat.S_ISREG(status.st_mode):
             raise InvalidArgumentError(
-                'This is no file: pass a pattern that matches only files, such as "data/train-*".',
+                "This path is not a regular file. Pass a pattern that matches only files, such as "
+                '"data/train-*".',
                 file=path,
             )
         return cls(path, status.st_size, status.st_mtime_ns)

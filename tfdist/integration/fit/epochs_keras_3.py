@@ -20,7 +20,7 @@ from tfdist.data.analysis.chain import sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.fast_forward import fast_forward
-from tfdist.data.elastic.elastic_input import for_elastic_steps
+from tfdist.data.elastic.choice import for_elastic_steps
 from tfdist.data.python.batch_order import BatchOrder
 from tfdist.data.python.torch_loaders import TorchInput
 from tfdist.data.randomness.unseeded import draws_by_pass
