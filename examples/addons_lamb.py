@@ -15,18 +15,17 @@ import tfdist
 
 
 def main() -> None:
-    strategy = tfdist.HierarchicalStrategy()
+    strategy = tfdist.distribute()
     keras.utils.set_random_seed(0)
     train, test = load_images()
-    with strategy.scope():
-        layers = [
-            keras.layers.Dense(256, activation="relu"),
-            keras.layers.Dense(10, activation="softmax"),
-        ]
-        model = keras.Sequential([keras.Input((784,)), *layers])
-        model.compile(
-            tfa.optimizers.LAMB(0.003), "sparse_categorical_crossentropy", metrics=["accuracy"]
-        )
+    layers = [
+        keras.layers.Dense(256, activation="relu"),
+        keras.layers.Dense(10, activation="softmax"),
+    ]
+    model = keras.Sequential([keras.Input((784,)), *layers])
+    model.compile(
+        tfa.optimizers.LAMB(0.003), "sparse_categorical_crossentropy", metrics=["accuracy"]
+    )
     bars = [tfa.callbacks.TQDMProgressBar()] if strategy.is_chief else []
     model.fit(*train, batch_size=128, epochs=15, verbose=0, callbacks=bars)
     accuracy = model.evaluate(*test, verbose=0)[1]

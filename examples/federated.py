@@ -55,14 +55,13 @@ def main() -> None:
                 clients=clients,
                 seed=seed,
             )
-            strategy = tfdist.HierarchicalStrategy(sync=sync)
-            with strategy.scope():
-                model = build_model(keras)
-                model.compile(
-                    keras.optimizers.SGD(0.1),
-                    "sparse_categorical_crossentropy",
-                    metrics=["accuracy"],
-                )
+            strategy = tfdist.distribute(sync=sync)
+            model = build_model(keras)
+            model.compile(
+                keras.optimizers.SGD(0.1),
+                "sparse_categorical_crossentropy",
+                metrics=["accuracy"],
+            )
             history = model.fit(
                 epochs=options.rounds, verbose=0, validation_data=test, validation_batch_size=1000
             ).history

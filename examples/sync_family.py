@@ -55,17 +55,16 @@ def compare(variants: dict[str, dict[str, Any]], name: str) -> None:
         (train, test), build, epochs, first_rate = tasks[task]
         steps = epochs * len(train[0]) // BATCH
         for variant, settings in variants.items():
-            strategy = tfdist.HierarchicalStrategy(**settings)
+            strategy = tfdist.distribute(**settings)
             for seed in range(options.seeds):
                 keras.utils.set_random_seed(seed)
-                with strategy.scope():
-                    model = build(keras)
-                    rate = keras.optimizers.schedules.CosineDecay(first_rate, steps)
-                    model.compile(
-                        keras.optimizers.SGD(rate, momentum=0.9),
-                        "sparse_categorical_crossentropy",
-                        metrics=["accuracy"],
-                    )
+                model = build(keras)
+                rate = keras.optimizers.schedules.CosineDecay(first_rate, steps)
+                model.compile(
+                    keras.optimizers.SGD(rate, momentum=0.9),
+                    "sparse_categorical_crossentropy",
+                    metrics=["accuracy"],
+                )
                 model.fit(*train, batch_size=BATCH, epochs=epochs, verbose=0)
                 accuracy = 100 * model.evaluate(*test, batch_size=1000, verbose=0)[1]
                 results.setdefault((task, variant), []).append(accuracy)
