@@ -125,6 +125,13 @@ def test_the_index_lists_every_page():
         assert name in read_page("index.md").splitlines()
 
 
+def test_the_architecture_page_opens_with_every_package():
+    lead = read_page("architecture.md").partition("\n## ")[0]
+    packages = {path.parent.name for path in ROOT.glob("tfdist/*/__init__.py")} | {"callbacks"}
+    table = "\n".join(re.findall(r"^\|.*?\|(.*)", lead, re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", table)) == packages
+
+
 def test_every_example_is_in_the_index():
     index = (ROOT / "examples" / "README.md").read_text()
     for script in ROOT.glob("examples/*.py"):
