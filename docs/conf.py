@@ -1,9 +1,14 @@
+import pathlib
+import sys
+
 import tfdist
+
+sys.path.insert(0, str(pathlib.Path(__file__).parent / "_ext"))
 
 project = "tfdist"
 author = "The tfdist developers"
 version = release = tfdist.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "source_pages"]
 exclude_patterns = ["_build"]
 html_theme = "furo"
 html_show_copyright = False
@@ -12,6 +17,7 @@ html_css_files = ["readable.css"]
 myst_heading_anchors = 3
 default_role = "literal"  # docstrings mark code as Markdown does
 autodoc_member_order = "bysource"
+toc_object_entries_show_parents = "hide"  # with its class, a name is too long for the sidebar
 autodoc_mock_imports: list[str] = []
 
 
