@@ -114,7 +114,7 @@ def test_bad_arguments_are_named(tmp_path, monkeypatch):
         ((tmp_path / "train-*",), InvalidArgumentError, "found no file"),
         (([],), InvalidArgumentError, "found no file"),
         (([tmp_path / "part-*"],), InvalidArgumentError, "a list takes no patterns"),
-        ((tmp_path,), InvalidArgumentError, "pass a pattern"),
+        ((tmp_path,), InvalidArgumentError, "Pass a pattern"),
         ((tmp_path / "empty",), InvalidArgumentError, "All files are empty"),
         ((tmp_path / "table.csv",), InvalidArgumentError, "no TFRecord file"),
         (("gs://bucket/train-*",), UnsupportedError, "Mount the bucket"),

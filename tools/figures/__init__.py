@@ -58,6 +58,7 @@ def refresh(text: str) -> str:
 def refresh_accuracy(text: str) -> str:
     """Returns the accuracy page's text with its tables regenerated."""
     rows = {table.__name__: table(tables.stored("accuracy")) for table in accuracy.TABLES}
+    rows["recipe_dgc"] = accuracy.recipe_dgc(tables.stored("recipe_accuracy"))
     rows["sparse_gradients_long"] = accuracy.sparse_gradients(tables.stored("dgc_accuracy"))
     for table in (
         accuracy.batch_norm_accuracy,
