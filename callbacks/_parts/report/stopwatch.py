@@ -20,7 +20,7 @@ class Stopwatch:
         >>> stopwatch.enter(Part("callback"))
         >>> stopwatch.leave()
         >>> {part.kind: reading.elapsed_s for part, reading in stopwatch.lap().items()}
-        {'step': 5.0, 'callback': 2.0}
+        {'callback': 2.0, 'step': 5.0}
     """
 
     def __init__(self, read: Callable[[], Reading], phase: Part, start: Reading) -> None:
