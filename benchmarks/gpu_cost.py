@@ -9,16 +9,17 @@ check is stubbed, gradients count as finite, and the comparison of weights reads
 looks up another row of a sharded table.
 
 The sides `shard_optimizer`, `shard_weights` and `sync_batch_norm` are 2x1 with that option.
-The last runs only if it is named.
+The last runs only if it is named. `horovodrun` is tfdist over Horovod's NCCL. `horovod` is Horovod
+itself, without tfdist, on Keras 2 with XLA's auto-clustering; its baseline is `plain_keras_2`.
 
 Memory and counts are those of the busiest GPU in a step. Kernel bytes are the mean of rank 0's
 GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HLO dumps) and bytes
 to the host between epochs are per process.
 
-In a modelled step, products and convolutions take 200 ms together, and an all-reduce of the dense
-gradients 20 ms; on two hosts, 5 ms within them and 80 or 320 ms between them. Other kernels take no
-time, and the host's time is real. If `plain` is among the sides, its timed steps alternate with
-those of each other side on one host. So do those of `flat` on two hosts.
+In a modelled step, products and convolutions take 30 or 200 ms together, and an all-reduce of the
+dense gradients a tenth of that. On two hosts, they take 200 ms, and the all-reduce 5 ms within the
+hosts and 80 or 320 ms between them. Other kernels take no time, and the host's time is real. A turn
+is five steps. If a side's baseline is named too, their turns alternate; on two hosts it is `flat`.
 """
 
 import argparse
@@ -34,9 +35,17 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 import common
 from gpu_cost_parts import jobs
-from gpu_cost_parts.cases import Case, NETWORKS_MS, SIDES, WITHIN_HOSTS_MS, WORKLOADS
+from gpu_cost_parts.cases import (
+    Case,
+    Durations,
+    KERNELS_MS,
+    NETWORKS_MS,
+    SIDES,
+    WITHIN_HOSTS_MS,
+    WORKLOADS,
+)
 
-from tools.figures.gpu_cost import gpu_cost, gpu_hosts
+from tools.figures.gpu_cost import gpu_cost, gpu_hosts, gpu_step
 
 STORED = common.RESULTS / "gpu_cost.json"
 Turn = dict[str, float]
@@ -51,7 +60,10 @@ def parse_arguments() -> argparse.Namespace:
     sides.remove("sync_batch_norm")
     parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=models)
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=sides)
-    parser.add_argument("--rounds", type=int, default=7, help="timed steps; 0 only counts")
+    parser.add_argument("--rounds", type=int, default=7, help="timed turns; 0 only counts")
+    parser.add_argument(
+        "--kernels-ms", nargs="+", type=float, default=KERNELS_MS, help="on one host"
+    )
     parser.add_argument(
         "--within-hosts-ms",
         type=float,
@@ -90,19 +102,24 @@ def measure(
     """
     python = pathlib.Path(options.hub if WORKLOADS[model].needs_hub else sys.executable).absolute()
     sides = [side for side in options.sides if SIDES[side].baseline == baseline_side]
-    if WORKLOADS[model].needs_tfdist and "plain" in sides:
-        sides.remove("plain")
+    if WORKLOADS[model].needs_tfdist:
+        sides = [side for side in sides if SIDES[side].uses_tfdist]
+    if WORKLOADS[model].needs_hub:
+        sides = [side for side in sides if not SIDES[side].uses_keras_2]
     others = [side for side in sides if side != baseline_side]
-    if "horovodrun" in others and not python.with_name("horovodrun").exists():
-        print(f"Skipping {model} on horovodrun: {python} has no Horovod.", flush=True)
-        others.remove("horovodrun")
+    for side in [side for side in others if SIDES[side].uses_horovod]:
+        if not python.with_name("horovodrun").exists():
+            print(f"Skipping {model} on {side}: {python} has no Horovod.", flush=True)
+            others.remove(side)
 
     def start(side: str, num_turns: int) -> contextlib.AbstractContextManager[jobs.Job]:
         case = Case(model, side, num_turns, folder / f"{model}-{side}", options.within_hosts_ms)
         return jobs.start(case, str(python))
 
-    networks_ms = options.networks_ms if SIDES[baseline_side].hosts > 1 else [0]
-    schedule = [network_ms for network_ms in networks_ms for _ in range(options.rounds)]
+    settings = [Durations(kernels_ms) for kernels_ms in options.kernels_ms]
+    if SIDES[baseline_side].hosts > 1:
+        settings = [Durations(max(KERNELS_MS), network_ms) for network_ms in options.networks_ms]
+    schedule = [durations for durations in settings for _ in range(options.rounds)]
     with contextlib.ExitStack() as stack:
         baseline = None
         if baseline_side in sides:
@@ -115,25 +132,21 @@ def measure(
                 start(side, len(schedule)) as job,
             ):
                 turns = []
-                for network_ms in schedule:
-                    turns.append(take_turn(job, network_ms))
+                for durations in schedule:
+                    turns.append(take_turn(job, durations))
                     if baseline:
-                        baseline_turns.append(take_turn(baseline, network_ms))
-                        turns[-1]["baseline_step_ms"] = baseline_turns[-1]["step_ms"]
+                        baseline_turns.append(take_turn(baseline, durations))
+                        for name in ("step_ms", "cpu_ms"):
+                            turns[-1][f"baseline_{name}"] = baseline_turns[-1][name]
                 yield side, job.finish() | {"turns": turns}
         if baseline:
-            turns = baseline_turns or [take_turn(baseline, network_ms) for network_ms in schedule]
+            turns = baseline_turns or [take_turn(baseline, durations) for durations in schedule]
             yield baseline_side, baseline.finish() | {"turns": turns}
 
 
-def take_turn(job: jobs.Job, network_ms: float) -> Turn:
-    turn = job.take_turn(network_ms)
-    step_ms = round(turn["step_ms"], 1)
-    return (
-        turn | {"step_ms": step_ms, "network_ms": network_ms}
-        if network_ms
-        else {"step_ms": step_ms}
-    )
+def take_turn(job: jobs.Job, durations: Durations) -> Turn:
+    turn = job.take_turn(durations)
+    return {name: round(value, 1) for name, value in turn.items()} | durations._asdict()
 
 
 @contextlib.contextmanager
@@ -170,7 +183,7 @@ def main() -> None:
                 for side, figures in measure(model, baseline, options, folder, failed):
                     print(model, side, json.dumps(figures), flush=True)
                     store(options.output, model, side, figures)
-    for table in (gpu_cost, gpu_hosts):
+    for table in (gpu_step, gpu_cost, gpu_hosts):
         header, *rows = table({"models": load(options.output)})
         if rows:
             print("\n".join(" | ".join(row) for row in (header, *rows)))

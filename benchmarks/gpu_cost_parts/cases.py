@@ -2,10 +2,12 @@
 
 import dataclasses
 import pathlib
+from typing import NamedTuple
 
-KERNELS_S = 0.2
-ALL_REDUCE_S = 0.02
-"""The modelled time of an all-reduce of all dense gradients, in a job on one host."""
+KERNELS_MS = (30, 200)
+"""The modelled time of a step's products and convolutions. An A100 needs 27 ms for ResNet-50."""
+ALL_REDUCE_SHARE = 0.1
+"""That of an all-reduce of all dense gradients, relative to the above, in a job on one host."""
 WITHIN_HOSTS_MS = 5
 NETWORKS_MS = (80, 320)
 """The same on two hosts. For ResNet-50: 20 GB/s within them, and 10 or 2.5 Gbit/s between."""
@@ -33,6 +35,8 @@ class Side:
     processes: int = 1
     gpus_per_process: int = 1
     uses_horovod: bool = False
+    uses_tfdist: bool = True
+    uses_keras_2: bool = False  # tf_keras, with XLA's auto-clustering
     hosts: int = 1  # pretended
     options: dict[str, str | bool] = dataclasses.field(default_factory=dict)  # of `distribute`
     baseline: str = "plain"  # the side whose steps alternate with this one's
@@ -44,6 +48,13 @@ class Side:
     @property
     def gpus_per_host(self) -> int:
         return self.gpus // self.hosts
+
+
+class Durations(NamedTuple):
+    """What a turn models: the time of the kernels, and of an all-reduce between hosts."""
+
+    kernels_ms: float
+    network_ms: float = 0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,13 +83,18 @@ WORKLOADS = {
     "small_llama_lora": Workload("mixed_bfloat16", 4, needs_hub=True),
 }
 SIDES = {
-    "plain": Side(),
+    "plain": Side(uses_tfdist=False),
     "1x2": Side(1, 2),
     "2x1": Side(2, 1),
     "horovodrun": Side(2, 1, uses_horovod=True),
     "shard_optimizer": Side(2, 1, options={"shard_optimizer": True}),
     "shard_weights": Side(2, 1, options={"shard_weights": True}),
     "sync_batch_norm": Side(2, 1, options={"sync_batch_norm": True}),
+    # Horovod's optimizer reduces nothing in the `fit` of Keras 3.
+    "plain_keras_2": Side(uses_tfdist=False, uses_keras_2=True, baseline="plain_keras_2"),
+    "horovod": Side(
+        2, uses_horovod=True, uses_tfdist=False, uses_keras_2=True, baseline="plain_keras_2"
+    ),
     "flat": Side(4, hosts=2, baseline="flat"),
     "hierarchical": Side(4, hosts=2, options={"algorithm": "hierarchical"}, baseline="flat"),
     "hierarchical_fp16": Side(

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-from gpu_cost_parts.cases import Case, Side, SIDES, WORKLOADS
+from gpu_cost_parts.cases import Case, Durations, Side, SIDES, WORKLOADS
 
 _BENCHMARKS = pathlib.Path(__file__).resolve().parents[1]
 _TIMEOUT_S = 3600
@@ -37,15 +37,15 @@ class Job:
         self._num_turns = 0
         self.figures = _largest(self._ask(case))
 
-    def take_turn(self, network_ms: float) -> dict[str, float]:
-        """Returns the milliseconds of a step, and its bytes between hosts."""
+    def take_turn(self, durations: Durations) -> dict[str, float]:
+        """Returns the wall time and CPU time of a step, and its bytes between hosts."""
         self._num_turns += 1
-        return _largest(self._ask(network_ms))
+        return _largest(self._ask(durations))
 
     def finish(self) -> dict[str, Any]:
         """Takes the remaining turns, ends the epoch, and returns the figures of counted steps."""
         while self._num_turns < self._case.num_turns:
-            self.take_turn(0)
+            self.take_turn(Durations(0))
         self.figures["epoch_bytes_to_host"] = max(self._ask("finish"))
         if self._process.wait(_TIMEOUT_S) != 0:
             raise self._error("failed after its last step")
@@ -143,6 +143,7 @@ def _environ(case: Case) -> dict[str, str]:
         "MOCKGPU_TRACE": "",  # adding a variable later would race with the threads that read it
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(side.gpus))),
         "TF_FORCE_GPU_ALLOW_GROWTH": "true",  # tfdist's default, so that all sides allocate alike
+        "TF_USE_LEGACY_KERAS": str(int(side.uses_keras_2)),
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     }

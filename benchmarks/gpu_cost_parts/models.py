@@ -1,5 +1,7 @@
 """The models, each with its optimizer and one batch of a given size."""
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable
 from typing import NamedTuple
@@ -15,7 +17,7 @@ class Training(NamedTuple):
     """A model that returns logits, and what it is trained with."""
 
     model: keras.Model
-    optimizer: keras.Optimizer
+    optimizer: keras.optimizers.Optimizer
     inputs: np.ndarray | dict[str, np.ndarray]
     labels: np.ndarray
 
@@ -101,7 +103,9 @@ def _image_input(size: int) -> tuple[keras.KerasTensor, keras.KerasTensor]:
     return pixel, layers.ZeroPadding2D(((0, size - 1), (0, size - 1)))(pixel)
 
 
-def _on_images(model: keras.Model, optimizer: keras.Optimizer, batch_size: int) -> Training:
+def _on_images(
+    model: keras.Model, optimizer: keras.optimizers.Optimizer, batch_size: int
+) -> Training:
     pixels = np.ones((batch_size, 1, 1, 3), "float32")
     return Training(model, optimizer, pixels, np.zeros(batch_size, "int32"))
 

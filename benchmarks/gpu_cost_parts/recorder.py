@@ -11,11 +11,12 @@ import keras
 import tensorflow as tf
 
 from gpu_cost_parts import hlo, programs
-from gpu_cost_parts.cases import ALL_REDUCE_S, Case, KERNELS_S, SIDES
+from gpu_cost_parts.cases import ALL_REDUCE_SHARE, Case, Durations, KERNELS_MS, SIDES
 from tests.gpu.emulator import control
 from tests.gpu.emulator.trace import Event, read_trace
 
 _COUNTED_STEPS = 5
+_TIMED_STEPS = 5
 _PRODUCTS = ("convolution", "gemm")
 _Figures = dict[str, float]
 
@@ -29,7 +30,7 @@ class Recorder(keras.callbacks.Callback):
     def __init__(self, case: Case, rank: int, job: Connection) -> None:
         super().__init__()
         # Also the first step, one to warm up, the traced one and the last.
-        self.steps_per_epoch = _COUNTED_STEPS + 3 * case.num_turns + 4
+        self.steps_per_epoch = _COUNTED_STEPS + (_TIMED_STEPS + 2) * case.num_turns + 4
         self._case = case
         self._rank = rank
         self._job = job
@@ -58,17 +59,19 @@ class Recorder(keras.callbacks.Callback):
             for weight in self.model.trainable_weights
         )
         figures |= yield from self._count_steps()
-        self._set_durations(figures, network_ms=0)
+        self._set_durations(figures, Durations(max(KERNELS_MS)))
         figures |= yield from self._trace_step()
         self._job.send(figures)
 
         for turn in range(self._case.num_turns):
-            self._set_durations(figures, network_ms=self._job.recv())
+            self._set_durations(figures, self._job.recv())
             yield  # untimed, since the ranks wake up at different times
-            start_s = time.perf_counter()
-            yield
-            step_ms = 1000 * (time.perf_counter() - start_s)
-            self._job.send({"step_ms": step_ms} | (yield from self._trace_network(turn)))
+            times = yield from _time_steps()
+            if self._side.hosts > 1:
+                times |= yield from self._trace_network(turn)
+            else:
+                yield
+            self._job.send(times)
         control.set_durations(0, 0)
 
         self._job.recv()  # the end of the epoch must not disturb another job's turn
@@ -92,11 +95,15 @@ class Recorder(keras.callbacks.Callback):
             figures[name] = statistics.median(busiest)
         return figures
 
-    def _set_durations(self, figures: _Figures, network_ms: float) -> None:
-        within_s = self._case.within_hosts_ms / 1000 if self._side.hosts > 1 else ALL_REDUCE_S
+    def _set_durations(self, figures: _Figures, durations: Durations) -> None:
+        within_ms = ALL_REDUCE_SHARE * durations.kernels_ms
+        if self._side.hosts > 1:
+            within_ms = self._case.within_hosts_ms
         size = figures["gradient_bytes"]
         control.set_durations(
-            KERNELS_S / figures["flops"], within_s / size, network_ms / 1000 / size
+            durations.kernels_ms / 1000 / figures["flops"],
+            within_ms / 1000 / size,
+            durations.network_ms / 1000 / size,
         )
 
     def _trace_network(self, turn: int) -> Generator[None, None, _Figures]:
@@ -108,7 +115,7 @@ class Recorder(keras.callbacks.Callback):
         return _network_bytes(read_trace(folder / f"{os.getpid()}.trace"))
 
     def _trace_step(self) -> Generator[None, None, _Figures]:
-        if self._rank != 0:
+        if self._rank != 0 or self._side.uses_keras_2:
             yield
             return {}
         folder = self._case.folder
@@ -135,6 +142,18 @@ class Recorder(keras.callbacks.Callback):
 
     def _peak_bytes(self) -> int:
         return max(tf.config.experimental.get_memory_info(name)["peak"] for name in self._devices)
+
+
+def _time_steps() -> Generator[None, None, _Figures]:
+    """Returns the median wall time of some steps, and the mean CPU time of all threads."""
+    start_cpu_s = time.process_time()
+    steps_s = []
+    for _ in range(_TIMED_STEPS):
+        start_s = time.perf_counter()
+        yield
+        steps_s.append(time.perf_counter() - start_s)
+    cpu_s = (time.process_time() - start_cpu_s) / _TIMED_STEPS
+    return {"step_ms": 1000 * statistics.median(steps_s), "cpu_ms": 1000 * cpu_s}
 
 
 def _network_bytes(step: list[Event]) -> _Figures:

@@ -1,5 +1,6 @@
 """The program of each rank: `python -m gpu_cost_parts.worker SOCKET`."""
 
+import importlib
 import os
 import sys
 from multiprocessing.connection import Client
@@ -20,6 +21,8 @@ def main(address: str) -> None:
         os.environ["XLA_FLAGS"] += f" --xla_dump_to={case.folder}/hlo --xla_dump_hlo_as_text"
 
     # Only now, since XLA reads its flags once.
+    if side.uses_keras_2:
+        sys.modules["keras"] = importlib.import_module("tf_keras")
     import keras
     import tensorflow as tf
 
@@ -27,17 +30,27 @@ def main(address: str) -> None:
     from gpu_cost_parts.recorder import Recorder
 
     allocate_exact_sizes()
-    if case.side != "plain":
+    if side.uses_keras_2:
+        tf.config.optimizer.set_jit("autoclustering")  # XLA cannot compile Horovod's operations
+    if side.uses_tfdist:
         distribute(side, rank)
+    elif side.uses_horovod:
+        import horovod.tensorflow.keras as hvd
+
+        hvd.init()
+        tf.config.set_visible_devices(tf.config.list_physical_devices("GPU")[rank], "GPU")
     keras.mixed_precision.set_global_policy(workload.policy)
-    model, optimizer, inputs, labels = MODELS[case.model](workload.batch_per_gpu * side.gpus)
+    batch_size = workload.batch_per_gpu * (side.gpus if side.uses_tfdist else 1)
+    model, optimizer, inputs, labels = MODELS[case.model](batch_size)
+    if side.uses_horovod and not side.uses_tfdist:
+        optimizer = hvd.DistributedOptimizer(optimizer)
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(optimizer=optimizer, loss=loss)
     recorder = Recorder(case, rank, job)
     dataset = tf.data.Dataset.from_tensors((inputs, labels)).repeat(recorder.steps_per_epoch)
     model.fit(dataset, epochs=2, shuffle=False, verbose=0, callbacks=[recorder])
-    if case.side == "plain" and "tfdist" in sys.modules:
-        raise RuntimeError("The process of plain Keras has imported tfdist.")
+    if not side.uses_tfdist and "tfdist" in sys.modules:
+        raise RuntimeError(f"The side {case.side} has imported tfdist.")
 
 
 def allocate_exact_sizes() -> None:

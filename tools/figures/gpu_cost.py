@@ -20,7 +20,40 @@ TWO_HOSTS = {
     "hierarchical": "hierarchical",
     "hierarchical_fp16": "hierarchical, fp16",
 }
+KERAS_2 = ("plain_keras_2", "horovod")
 Figures = dict[str, Any]
+
+
+def gpu_step(results: dict[str, Any]) -> Rows:
+    """Gives what each side adds to its baseline's step, from the turns that alternated."""
+    yield [
+        "Model",
+        "Side",
+        "Baseline at 30 ms",
+        "Added at 30 ms",
+        "Added at 200 ms",
+        "Baseline's CPU time",
+        "Added CPU time",
+    ]
+    for model, sides in results["models"].items():
+        for side, figures in sides.items():
+            turns = [turn for turn in figures["turns"] if "baseline_cpu_ms" in turn]
+            short, long = ([turn for turn in turns if turn["kernels_ms"] == ms] for ms in (30, 200))
+            if short and side not in TWO_HOSTS:
+                yield [
+                    MODELS.get(model, model),
+                    side,
+                    f"{median(turn['baseline_step_ms'] for turn in short):.1f}",
+                    _added(short, "step_ms"),
+                    _added(long, "step_ms"),
+                    f"{median(turn['baseline_cpu_ms'] for turn in short):.1f}",
+                    _added(short, "cpu_ms"),
+                ]
+
+
+def _added(turns: list[Figures], name: str) -> str:
+    added = [turn[name] - turn[f"baseline_{name}"] for turn in turns]
+    return f"{median(added):.1f} ({min(added):.1f} to {max(added):.1f})" if added else ""
 
 
 def gpu_cost(results: dict[str, Any]) -> Rows:
@@ -35,14 +68,12 @@ def gpu_cost(results: dict[str, Any]) -> Rows:
         "NCCL calls",
         "NCCL MiB",
         "Compilations",
-        "Modelled step, ms",
-        "Over plain, alternating",
         "CPU s to the first step",
         "KiB to the host per epoch",
     ]
     for model, sides in results["models"].items():
         for side, figures in sides.items():
-            if side not in TWO_HOSTS:
+            if side not in (*TWO_HOSTS, *KERAS_2):
                 plain = None if side == "plain" else sides.get("plain")
                 yield [MODELS.get(model, model), side, *_cells(figures, plain)]
 
@@ -99,7 +130,6 @@ def _cells(figures: Figures, plain: Figures | None) -> list[str]:
         str(figures["nccl_calls"]),
         f"{figures['nccl_bytes'] / MIB:,.0f}",
         str(figures["compilations"]),
-        *_times(figures["turns"]),
         f"{figures['first_step_cpu_s']:,.0f}",  # no ratio, since these runs do not alternate
         f"{figures['epoch_bytes_to_host'] / 1024:,.0f}",
     ]
