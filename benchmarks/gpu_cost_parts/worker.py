@@ -68,11 +68,14 @@ def distribute(side: Side, rank: int) -> None:
 
     import tfdist
     from tfdist.mixed_precision import LossScaleOptimizer
+    from tfdist.state.initial_values import InitialValues
     from tfdist.step.runner import StepRunner
 
     # The start-up check rightly refuses GPUs that compute nothing.
     mock.patch("tfdist.strategy.preflight.check_reduction").start()
-    # Weights hold leftover bytes, which would be taken for drift and repaired.
+    # Weights hold leftover bytes, which would be taken for a difference between ranks and sent.
+    for name in ("broadcast_new", "compare"):
+        setattr(InitialValues, name, control.reading_zeros()(getattr(InitialValues, name)))
     StepRunner.compare_weights = control.reading_zeros()(StepRunner.compare_weights)
     # So does the count of skipped steps. Its check still runs, but cannot fail.
     set_limits = LossScaleOptimizer._set_limits

@@ -101,12 +101,61 @@ def test_the_indices_of_an_embedding_stay_on_the_gpus():
             np.testing.assert_allclose(value, reference, rtol=1e-4, atol=1e-9)
 
 
+def train_two_tables(is_distributed):
+    """Returns the step's messages through the host, and the weights."""
+    if is_distributed:
+        tfdist.distribute()
+    tokens = keras.Input((3,), dtype="int32")
+    long, short = (keras.layers.Embedding(8, WIDTH, "zeros") for _ in range(2))
+    looked_up = keras.layers.Concatenate(1)([long(tokens), short(tokens[:, :1])])
+    model = keras.Model(tokens, keras.layers.GlobalAveragePooling1D()(looked_up))
+    model.compile("adam", "mse")
+    with recording() as traces:
+        last_step(model, np.random.default_rng(0).integers(8, size=(10, 3), dtype="int32"), 5)
+    nodes = [node for trace in traces[-1:] for body in trace.values() for node in body.node_def]
+    gathers = [node.name for node in nodes if node.op == "PyFunc" and "gather" in node.name]
+    return gathers, model.get_weights()
+
+
+@needs_emulator
+def test_one_message_has_the_lengths_of_all_tables():
+    ((_, expected),) = on_gpus(Layout(1, 1), train_two_tables, False)
+    for gathers, weights in on_gpus(TWO_RANKS, train_two_tables, True):
+        assert len(gathers) == 1
+        np.testing.assert_allclose(weights, expected, rtol=1e-4, atol=1e-9)
+
+
 @needs_emulator
 def test_one_gpu_keeps_the_slices_of_an_embedding_apart():
     ((_, expected),) = on_gpus(Layout(1, 1), train_embedding, False)
     ((_, values),) = on_gpus(Layout(1, 1), train_embedding, True)
     for value, reference in zip(values, expected, strict=True):
         np.testing.assert_allclose(value, reference, rtol=1e-4, atol=1e-9)
+
+
+def train_dense(momentum):
+    tfdist.distribute(fusion_bytes=LAYER_BYTES + 64)
+    model = dense_model(keras.optimizers.SGD(0.1, momentum))
+    x = np.random.default_rng(0).normal(0, 0.01, (24, WIDTH)).astype("float32")
+    model.fit(x, x, 8, shuffle=False, verbose=0)
+    return model.get_weights()
+
+
+def test_a_restart_loads_its_segments_from_the_persistent_cache(tmp_path):
+    def train(momentum):
+        flags = {"TF_XLA_FLAGS": f"--tf_xla_persistent_cache_directory={tmp_path}"}
+        weights = on_gpus(TWO_RANKS, train_dense, momentum, environ=flags)
+        return weights, {path: path.stat().st_mtime_ns for path in tmp_path.glob("*GPU*")}
+
+    first, stored = train(0.5)
+    assert len(stored) >= NUM_LAYERS  # three of the backward pass, and the update
+    again, after_restart = train(0.5)
+    assert after_restart == stored
+    np.testing.assert_array_equal(again, first)
+
+    changed, after_change = train(0.9)
+    assert len(after_change) == len(stored) + 1  # only the update has that constant
+    np.testing.assert_array_equal(changed, on_gpus(TWO_RANKS, train_dense, 0.9))
 
 
 def check_overflow():

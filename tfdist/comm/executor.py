@@ -388,6 +388,11 @@ class Executor(Sequencer):
         if owner_reducer is not None:
             self._owner_reducer = owner_reducer
 
+    @property
+    def gathers_equal_lengths(self) -> bool:
+        """Whether the backend pads an all-gather, for which it needs the lengths of all ranks."""
+        return self._backend.gathers_equal_lengths
+
     @functools.cached_property
     def background(self) -> BackgroundReducer:
         """The reducer for arrays that are all-reduced beside the steps."""
@@ -478,7 +483,9 @@ class Executor(Sequencer):
             plan = plan_buckets
         elif in_turn and is_compiled_for_gpus():
             max_bytes = _MAX_ENCODED_BYTES if self.compresses else MAX_MESSAGE_BYTES
-            plan = functools.partial(plan_large_buckets, max_bytes=max_bytes)
+            plan = functools.partial(
+                plan_large_buckets, max_bytes=max_bytes, spans_hosts=self.spans_hosts
+            )
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]

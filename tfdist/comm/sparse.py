@@ -9,6 +9,7 @@ import tensorflow as tf
 from tfdist.comm.backends.device.sparse import (
     begin_sparse_all_reduce,
     can_send_indices_with_rows,
+    gather_lengths,
     gather_with_indices,
 )
 from tfdist.comm.executor import Executor
@@ -36,16 +37,9 @@ def begin_sparse(
     This is a collective: every rank must call it. See `ProcessGroup.all_reduce` for the flags.
     """
     if executor.local.first:
-        pending = [
-            _begin_on_devices(
-                copies,
-                executor,
-                has_peers=has_peers,
-                merges=merges,
-                has_global_batch=has_global_batch,
-            )
-            for copies in values
-        ]
+        pending = _begin_on_devices(
+            values, executor, has_peers=has_peers, merges=merges, has_global_batch=has_global_batch
+        )
         return lambda: [finish() for finish in pending]
 
     # Shapes that depend on values, as those of merged slices do, stay out of XLA in either case.
@@ -56,14 +50,34 @@ def begin_sparse(
 
 
 def _begin_on_devices(
-    copies: Copies, executor: Executor, *, has_peers: bool, merges: bool, has_global_batch: bool
-) -> Callable[[], tf.IndexedSlices]:
-    if can_send_indices_with_rows(copies, merges=merges):
-        reason = Outside.HOST if has_global_batch else Outside.DYNAMIC
-        return functools.partial(gather_with_indices, copies, executor, reason)
-    with outside_xla(Outside.DYNAMIC):
-        finish = begin_sparse_all_reduce(copies, executor, has_peers=has_peers, merges=merges)
-    return _after_backward_pass(finish, Outside.DYNAMIC)
+    values: Sequence[Copies],
+    executor: Executor,
+    *,
+    has_peers: bool,
+    merges: bool,
+    has_global_batch: bool,
+) -> list[Callable[[], tf.IndexedSlices]]:
+    with_indices = {
+        index: copies
+        for index, copies in enumerate(values)
+        if can_send_indices_with_rows(copies, merges=merges)
+    }
+    lengths = {}
+    if with_indices and has_peers and executor.gathers_equal_lengths:
+        gathered = gather_lengths(list(with_indices.values()), executor)
+        lengths = dict(zip(with_indices, gathered, strict=True))
+
+    def begin(index: int, copies: Copies) -> Callable[[], tf.IndexedSlices]:
+        if index in with_indices:
+            reason = Outside.HOST if has_global_batch else Outside.DYNAMIC
+            return functools.partial(
+                gather_with_indices, copies, lengths.get(index), executor, reason
+            )
+        with outside_xla(Outside.DYNAMIC):
+            finish = begin_sparse_all_reduce(copies, executor, has_peers=has_peers, merges=merges)
+        return _after_backward_pass(finish, Outside.DYNAMIC)
+
+    return [begin(index, copies) for index, copies in enumerate(values)]
 
 
 def _after_backward_pass(finish: Callable[[], _Result], reason: Outside) -> Callable[[], _Result]:

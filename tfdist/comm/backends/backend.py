@@ -31,6 +31,7 @@ class Backend(abc.ABC):
         transport: Point-to-point messages, on which plans run; None if it has none.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The address of each rank's host, where the launcher has given them; else empty.
+        gathers_equal_lengths: Whether it pads an all-gather, and so first exchanges the lengths.
         has_gpu_kernels: Whether its own collectives take tensors on GPUs.
         local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow
             and fix its GPUs; else None.
@@ -41,6 +42,7 @@ class Backend(abc.ABC):
     in_order: bool = False
     has_subgroups: bool = False
     has_gpu_kernels: bool = False
+    gathers_equal_lengths: bool = False
     device_subgroups: Sequence[Subgroup] = ()
     transport: Transport | None = None
     members: Membership | None = None

@@ -26,6 +26,7 @@ class DeviceBackend(Backend):
     """
 
     in_order = True
+    gathers_equal_lengths = True
     has_subgroups = True
     # TensorFlow has no collective for int32 on GPUs.
     sum_dtypes = frozenset({"float32", "float64", "int64"})

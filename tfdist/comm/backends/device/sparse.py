@@ -1,13 +1,13 @@
 """The all-reduce of a sparse gradient whose rows stay on the devices."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
 from tfdist.comm.backends.device.backend import padded_length
 from tfdist.comm.executor import Executor
 from tfdist.comm.slices import lookups_of, Sharing, SliceMerger
-from tfdist.comm.tensors import Copies, with_lengths
+from tfdist.comm.tensors import Copies, shape_on_host, with_lengths
 from tfdist.xla.scopes import after_last_cut, is_compiled_for_gpus, Outside, outside_xla
 
 _MAX_EXACT_INDEX = 2**24  # in float32
@@ -31,10 +31,25 @@ def can_send_indices_with_rows(copies: Copies, *, merges: bool) -> bool:
     )
 
 
-def gather_with_indices(copies: Copies, executor: Executor, reason: Outside) -> tf.IndexedSlices:
+def gather_lengths(gradients: Sequence[Copies], executor: Executor) -> list[tf.Tensor]:
+    """Returns for each gradient the number of slices on every rank.
+
+    The forward pass already knows these numbers, so one early message saves a message for each
+    gradient after the backward pass. This is a collective: every rank must call it.
+    """
+    with outside_xla(), tf.device("CPU:0"):
+        own = [sum(shape_on_host(copy.indices)[0] for copy in copies) for copies in gradients]
+        by_rank = executor.all_gather_on_host(tf.stack(own))
+        return tf.unstack(tf.reshape(by_rank, [-1, len(own)]), axis=1)
+
+
+def gather_with_indices(
+    copies: Copies, lengths: tf.Tensor | None, executor: Executor, reason: Outside
+) -> tf.IndexedSlices:
     """Concatenates the slices of all replicas, in one message whose last column is the indices.
 
-    So no index is copied to or from the host. This is a collective: every rank must call it.
+    So no index is copied to or from the host. `lengths` is from `gather_lengths`, if the backend
+    needs them. This is a collective: every rank must call it.
     """
     gradient = copies[0]
     width = gradient.shape[1]
@@ -45,7 +60,10 @@ def gather_with_indices(copies: Copies, executor: Executor, reason: Outside) -> 
             messages.append(tf.concat([copy.values, indices[:, None]], 1))
     with tf.device(executor.local.first):
         with outside_xla(reason), tf.control_dependencies(after_last_cut()):
-            gathered = executor.all_gather(executor.local.concatenate(messages))
+            message = executor.local.concatenate(messages)
+            gathered = executor.all_gather(
+                message if lengths is None else with_lengths(message, lengths)
+            )
         gathered.set_shape([None, width + 1])
         indices = tf.cast(gathered[:, width], gradient.indices.dtype)
         return tf.IndexedSlices(gathered[:, :width], indices, gradient.dense_shape)
