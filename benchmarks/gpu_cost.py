@@ -10,7 +10,8 @@ looks up another row of a sharded table.
 
 The sides `shard_optimizer`, `shard_weights` and `sync_batch_norm` are 2x1 with that option.
 The last runs only if it is named. `horovodrun` is tfdist over Horovod's NCCL. `horovod` is Horovod
-itself, without tfdist, on Keras 2 with XLA's auto-clustering; its baseline is `plain_keras_2`.
+itself, without tfdist, on Keras 2 with XLA's auto-clustering; its baseline is `plain_keras_2`. `1.4.0` is
+2x1 with that release. `restart` and `plain_restart` are second launches with XLA's persistent cache.
 
 Memory and counts are those of the busiest GPU in a step. Kernel bytes are the mean of rank 0's
 GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HLO dumps) and bytes
@@ -45,7 +46,7 @@ from gpu_cost_parts.cases import (
     WORKLOADS,
 )
 
-from tools.figures.gpu_cost import gpu_cost, gpu_hosts, gpu_step
+from tools.figures.gpu_cost import gpu_cost, gpu_first_step, gpu_hosts, gpu_step
 
 STORED = common.RESULTS / "gpu_cost.json"
 Turn = dict[str, float]
@@ -183,7 +184,7 @@ def main() -> None:
                 for side, figures in measure(model, baseline, options, folder, failed):
                     print(model, side, json.dumps(figures), flush=True)
                     store(options.output, model, side, figures)
-    for table in (gpu_step, gpu_cost, gpu_hosts):
+    for table in (gpu_step, gpu_first_step, gpu_cost, gpu_hosts):
         header, *rows = table({"models": load(options.output)})
         if rows:
             print("\n".join(" | ".join(row) for row in (header, *rows)))

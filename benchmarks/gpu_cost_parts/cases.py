@@ -37,6 +37,8 @@ class Side:
     uses_horovod: bool = False
     uses_tfdist: bool = True
     uses_keras_2: bool = False  # tf_keras, with XLA's auto-clustering
+    revision: str = ""  # of tfdist, if not this checkout
+    is_restart: bool = False  # whether an earlier launch has filled XLA's persistent cache
     hosts: int = 1  # pretended
     options: dict[str, str | bool] = dataclasses.field(default_factory=dict)  # of `distribute`
     baseline: str = "plain"  # the side whose steps alternate with this one's
@@ -90,6 +92,9 @@ SIDES = {
     "shard_optimizer": Side(2, 1, options={"shard_optimizer": True}),
     "shard_weights": Side(2, 1, options={"shard_weights": True}),
     "sync_batch_norm": Side(2, 1, options={"sync_batch_norm": True}),
+    "1.4.0": Side(2, 1, revision="9366ee7e"),
+    "plain_restart": Side(uses_tfdist=False, is_restart=True, baseline="plain_restart"),
+    "restart": Side(2, 1, is_restart=True, baseline="plain_restart"),
     # Horovod's optimizer reduces nothing in the `fit` of Keras 3.
     "plain_keras_2": Side(uses_tfdist=False, uses_keras_2=True, baseline="plain_keras_2"),
     "horovod": Side(

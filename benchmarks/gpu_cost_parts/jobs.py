@@ -1,6 +1,7 @@
 """Starts the ranks of one case on the emulator, and tells them when to take a timed step."""
 
 import contextlib
+import dataclasses
 import os
 import pathlib
 import shutil
@@ -12,6 +13,8 @@ import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection, wait
 from typing import Any
+
+from quick import export
 
 from gpu_cost_parts.cases import Case, Durations, Side, SIDES, WORKLOADS
 
@@ -89,6 +92,18 @@ def start(case: Case, python: str) -> Iterator[Job]:
     """Runs a case up to its first turn. Replaces the case's folder."""
     shutil.rmtree(case.folder, ignore_errors=True)
     case.folder.mkdir(parents=True)
+    side = SIDES[case.side]
+    if side.revision:
+        export(case.folder / "package", side.revision)
+    if side.is_restart:
+        with _launch(dataclasses.replace(case, num_turns=0), python) as first:
+            first.finish()
+    with _launch(case, python) as job:
+        yield job
+
+
+@contextlib.contextmanager
+def _launch(case: Case, python: str) -> Iterator[Job]:
     with (
         tempfile.TemporaryDirectory() as temporary,
         socket.socket(socket.AF_UNIX) as server,
@@ -133,9 +148,15 @@ def _launcher(side: Side) -> list[str]:
 
 def _environ(case: Case) -> dict[str, str]:
     side = SIDES[case.side]
+    folders = [_BENCHMARKS.parent, _BENCHMARKS]
+    if side.revision:
+        folders.insert(0, case.folder / "package")
+    cache = {"TF_XLA_FLAGS": f"--tf_xla_persistent_cache_directory={case.folder}/cache"}
     return {
         **os.environ,
-        "PYTHONPATH": f"{_BENCHMARKS.parent}{os.pathsep}{_BENCHMARKS}",
+        **(cache if side.is_restart else {}),
+        "PYTHONPATH": os.pathsep.join(map(str, folders)),
+        "PYTHONSAFEPATH": "1",  # or the working directory would come first
         "MOCKGPU_DRY_RUN": "1",
         "MOCKGPU_DEVICES": str(side.gpus),
         "MOCKGPU_GPUS_PER_HOST": str(side.gpus_per_host),

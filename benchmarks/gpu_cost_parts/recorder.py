@@ -115,7 +115,7 @@ class Recorder(keras.callbacks.Callback):
         return _network_bytes(read_trace(folder / f"{os.getpid()}.trace"))
 
     def _trace_step(self) -> Generator[None, None, _Figures]:
-        if self._rank != 0 or self._side.uses_keras_2:
+        if self._rank != 0 or self._side.uses_keras_2 or self._side.is_restart:
             yield
             return {}
         folder = self._case.folder

@@ -49,7 +49,8 @@ def refresh(text: str) -> str:
         rows[table.__name__] = table(tables.stored("records"))
     for table in report.TABLES:
         rows[table.__name__] = table(tables.stored("report"))
-    rows["gpu_hosts"] = gpu_cost.gpu_hosts(tables.stored("gpu_cost"))
+    for table in (gpu_cost.gpu_step, gpu_cost.gpu_first_step, gpu_cost.gpu_hosts):
+        rows[table.__name__] = table(tables.stored("gpu_cost"))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
     return _replace_tables(text, rows)

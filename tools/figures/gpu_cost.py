@@ -20,7 +20,8 @@ TWO_HOSTS = {
     "hierarchical": "hierarchical",
     "hierarchical_fp16": "hierarchical, fp16",
 }
-KERAS_2 = ("plain_keras_2", "horovod")
+BASELINES = {"horovod": "plain_keras_2", "restart": "plain_restart"}
+ONLY_TIMED = ("1.4.0", *BASELINES, *BASELINES.values())
 Figures = dict[str, Any]
 
 
@@ -51,6 +52,17 @@ def gpu_step(results: dict[str, Any]) -> Rows:
                 ]
 
 
+def gpu_first_step(results: dict[str, Any]) -> Rows:
+    yield ["Model", "Side", "Baseline, s", "A rank, s", "Ratio"]
+    for model, sides in results["models"].items():
+        for side, figures in sides.items():
+            baseline = sides.get(BASELINES.get(side, "plain"))
+            if baseline and not side.startswith("plain") and side not in TWO_HOSTS:
+                base_s, own_s = baseline["first_step_cpu_s"], figures["first_step_cpu_s"]
+                times = [f"{base_s:.1f}", f"{own_s:.1f}", f"{own_s / base_s:.2f}"]
+                yield [MODELS.get(model, model), side, *times]
+
+
 def _added(turns: list[Figures], name: str) -> str:
     added = [turn[name] - turn[f"baseline_{name}"] for turn in turns]
     return f"{median(added):.1f} ({min(added):.1f} to {max(added):.1f})" if added else ""
@@ -68,12 +80,11 @@ def gpu_cost(results: dict[str, Any]) -> Rows:
         "NCCL calls",
         "NCCL MiB",
         "Compilations",
-        "CPU s to the first step",
         "KiB to the host per epoch",
     ]
     for model, sides in results["models"].items():
         for side, figures in sides.items():
-            if side not in (*TWO_HOSTS, *KERAS_2):
+            if side not in (*TWO_HOSTS, *ONLY_TIMED):
                 plain = None if side == "plain" else sides.get("plain")
                 yield [MODELS.get(model, model), side, *_cells(figures, plain)]
 
@@ -130,6 +141,5 @@ def _cells(figures: Figures, plain: Figures | None) -> list[str]:
         str(figures["nccl_calls"]),
         f"{figures['nccl_bytes'] / MIB:,.0f}",
         str(figures["compilations"]),
-        f"{figures['first_step_cpu_s']:,.0f}",  # no ratio, since these runs do not alternate
         f"{figures['epoch_bytes_to_host'] / 1024:,.0f}",
     ]
