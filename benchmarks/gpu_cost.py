@@ -9,9 +9,11 @@ check is stubbed, gradients count as finite, and the comparison of weights reads
 looks up another row of a sharded table.
 
 The sides `shard_optimizer`, `shard_weights` and `sync_batch_norm` are 2x1 with that option.
-The last runs only if it is named. `horovodrun` is tfdist over Horovod's NCCL. `horovod` is Horovod
-itself, without tfdist, on Keras 2 with XLA's auto-clustering; its baseline is `plain_keras_2`. `1.4.0` is
-2x1 with that release. `restart` and `plain_restart` are second launches with XLA's persistent cache.
+The last runs only if it is named. `horovodrun` is tfdist over Horovod's NCCL. `1.4.0` is 2x1 with
+that release. `restart` and `plain_restart` are second launches with XLA's persistent cache.
+
+`horovod` is Horovod itself, without tfdist, on Keras 2 with XLA's auto-clustering. Its baseline is
+`plain_keras_2`. Both make the gradients of tables dense.
 
 Memory and counts are those of the busiest GPU in a step. Kernel bytes are the mean of rank 0's
 GPUs, and cover only XLA's programs. Compilations, CPU time (from `fit`, with HLO dumps) and bytes

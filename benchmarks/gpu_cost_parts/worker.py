@@ -32,6 +32,10 @@ def main(address: str) -> None:
     allocate_exact_sizes()
     if side.uses_keras_2:
         tf.config.optimizer.set_jit("autoclustering")  # XLA cannot compile Horovod's operations
+        # Merging slices would read their number from a kernel that the dry run skips.
+        keras.optimizers.Optimizer._deduplicate_sparse_grad = lambda _, gradients: [
+            tf.convert_to_tensor(gradient) for gradient in gradients
+        ]
     if side.uses_tfdist:
         distribute(side, rank)
     elif side.uses_horovod:
@@ -43,7 +47,7 @@ def main(address: str) -> None:
     batch_size = workload.batch_per_gpu * (side.gpus if side.uses_tfdist else 1)
     model, optimizer, inputs, labels = MODELS[case.model](batch_size)
     if side.uses_horovod and not side.uses_tfdist:
-        optimizer = hvd.DistributedOptimizer(optimizer)
+        optimizer = hvd.DistributedOptimizer(optimizer, sparse_as_dense=True)
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(optimizer=optimizer, loss=loss)
     recorder = Recorder(case, rank, job)
