@@ -42,9 +42,10 @@ OPTIONS = {
 # What each release measures again; it needs no root.
 CORE = {
     "scaling": [
-        *("--models", "mlp", "recommender", "vit", "gpt2", "resnet50"),
+        *("--models", "mlp", "recommender", "vit", "gpt2", "resnet50", "mobilenet", "lstm"),
         *("--sides", "tfdist", "tfdist-xla", "by-hand", "by-hand-xla", "jax"),
         *("ddp", "ddp-unfused", "horovod", "horovod-unfused"),
+        *("ddp-compiled", "keras-torch", "keras-torch-compiled"),
     ],
     "input_work": ["imagenet", "py_dataset", "text"],
     "first_step": [],

@@ -218,6 +218,22 @@ def test_missing_and_unknown_table_markers_are_refused(marker):
         figures.refresh(page)
 
 
+def test_the_throughput_table_takes_a_peers_faster_setting_and_one_kind_of_launch():
+    def compared(peer, time_s, launch):
+        return {peer: {"launch": launch, "times_s": {peer: [time_s], "tfdist": [1.0]}}}
+
+    steps = {
+        "mlp": compared("ddp", 4.0, "pinned"),
+        "lstm": compared("keras-torch", 3.0, "default")
+        | compared("keras-torch-compiled", 2.0, "default"),
+    }
+    header, *rows = figures.scaling.scaling_throughput({"step": steps})
+    assert header[-2:] == ["MLP", "LSTM (held out)"]
+    assert [(row[0], *row[-2:]) for row in rows] == [
+        ("Keras on PyTorch, with `torch.compile` where faster", "", "2.00 (2.00 to 2.00)")
+    ]
+
+
 def test_each_paper_is_named_where_its_rule_is():
     papers = re.findall(r"^- (.*?): (.*)", read_page("algorithms.md"), re.MULTILINE)
     rows = [

@@ -15,11 +15,12 @@ from multiprocessing.connection import Connection, wait
 
 import psutil
 
-from scaling_sides.sides import SIDES
+from scaling_sides.sides import DEFAULT, PINNED, SIDES
 from scaling_sides.workloads import RANKS
 
 BENCHMARKS = pathlib.Path(__file__).resolve().parents[1]
 TIMEOUT_S = 300
+TORCH_COMPILE_TIMEOUT_S = 3600
 # The ranks start a turn at an agreed time, so that none waits for another to wake up.
 WAKE_UP_S = 0.01
 PROFILER_START_S = 0.1
@@ -34,6 +35,7 @@ SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "-1",
     "KERAS_BACKEND": "tensorflow",
 }
+KERAS_BACKENDS = {"jax": "jax", "keras-torch": "torch"}
 # JAX does not support forking.
 PRELOADED = {
     "tensorflow": ("tensorflow", "keras"),
@@ -74,28 +76,32 @@ class Job:
         lab: The test hosts, for a side on two.
         plain_step_s: The step time of the side's baseline, which sets Horovod's cycle time.
         fork: Whether workers may be forked. Those on test hosts never are.
+        launch: `DEFAULT` starts the side as its users do: by its own launcher, and not forked.
 
     Attributes:
         first_step_s: The time from the framework's import to the end of the first step.
         step_s: The step time of the slower process in the latest turn.
     """
 
-    def __init__(self, name, model, python, lab=None, plain_step_s=None, *, fork=False):
+    def __init__(
+        self, name, model, python, lab=None, plain_step_s=None, *, fork=False, launch=PINNED
+    ):
         self._name = name
-        self._side = SIDES[name]
+        self._side = SIDES[name].launched(launch)
+        self._has_own_launcher = launch == DEFAULT or self._side.is_default
         self._workers = []
         self._connections = []
         self._folder = tempfile.TemporaryDirectory(prefix="tfdist-bench-")
         self._log = pathlib.Path(self._folder.name, "log")
         address = f"{self._folder.name}/socket"
         worker = [str(python), "-m", "scaling_sides.worker"]
-        if fork and not lab and not self._side.is_default and self._side.framework in PRELOADED:
+        if fork and not lab and not self._has_own_launcher and self._side.framework in PRELOADED:
             worker = forking_command(python, self._side.framework)
         command = [
             *self._launcher_command(python, lab, plain_step_s),
             "env",
             *(f"{key}={value}" for key, value in self._settings().items()),
-            *(*worker, name, model, address),
+            *(*worker, name, launch, model, address),
         ]
         # A socket in the file system can be reached from all test hosts.
         with socket.create_server(address, family=socket.AF_UNIX) as server:
@@ -140,13 +146,18 @@ class Job:
             return {name: SETTINGS[name] for name in ("PYTHONPATH", "CUDA_VISIBLE_DEVICES")}
         settings = dict(SETTINGS)
         if not self._side.has_one_thread:
+            # The threads that tfdist gives itself. With more, ranks would compete for the cores.
             del settings["TF_NUM_INTEROP_THREADS"]
-        if self._side.framework == "jax":
-            settings["KERAS_BACKEND"] = "jax"
+            share = min(max(os.cpu_count() // RANKS, 1), len(os.sched_getaffinity(0)))
+            settings["OMP_NUM_THREADS"] = settings["TF_NUM_INTRAOP_THREADS"] = share
+            if self._side.framework == "jax" and self._side.method == "plain":
+                settings["PJRT_NPROC"] = share
+        settings["KERAS_BACKEND"] = KERAS_BACKENDS.get(self._side.framework, "tensorflow")
         if self._side.method == "data-parallel":
             settings["JAX_NUM_CPU_DEVICES"] = RANKS
         if self._side.method == "ddp":
-            settings["STORE"] = f"file://{self._folder.name}/store"
+            store = f"file://{self._folder.name}/store"
+            settings["STORE"] = "env://" if self._has_own_launcher else store
             settings["GLOO_SOCKET_IFNAME"] = "eth0" if self._side.hosts > 1 else "lo"
         return settings
 
@@ -155,6 +166,12 @@ class Job:
             return []
         if self._side.is_default:
             return [str(python.with_name("tfdist")), "run", "-np", str(RANKS)]
+        if self._side.method == "ddp" and self._has_own_launcher:
+            return [
+                str(python.with_name("torchrun")),
+                *("--standalone", "--local-addr", "127.0.0.1"),  # a free port for each job
+                *("--nproc-per-node", str(RANKS), "--no-python"),
+            ]
         if self._side.method != "horovod":
             ranks = lab.mpirun_options(1) if lab else ["-np", str(RANKS), "--bind-to", "none"]
             no_delay = ["--prtemca", "odls_base_sigkill_timeout", "0"]
@@ -204,7 +221,7 @@ class Job:
             raise self._error("has failed") from None
 
     def _wait_for(self, readable):
-        for _ in range(TIMEOUT_S):
+        for _ in range(TORCH_COMPILE_TIMEOUT_S if self._side.torch_compile else TIMEOUT_S):
             if wait([readable], timeout=1):
                 return
             if self._launcher.poll() is not None:

@@ -129,8 +129,10 @@ def recommender():
 def lstm():
     tokens = keras.Input((workloads.TOKENS,), dtype="int32")
     x = layers.Embedding(workloads.VOCABULARY, WIDTH)(tokens)
+    # On TensorFlow, cuDNN excludes XLA. The others keep their default, which may be faster.
+    options = {"use_cudnn": False} if KERAS_3 and keras.backend.backend() == "tensorflow" else {}
     for _ in range(2):
-        x = layers.LSTM(WIDTH, return_sequences=True, use_cudnn=False)(x)  # cuDNN excludes XLA
+        x = layers.LSTM(WIDTH, return_sequences=True, **options)(x)
     return keras.Model(tokens, layers.Dense(workloads.VOCABULARY)(x))
 
 

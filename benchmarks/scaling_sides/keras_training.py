@@ -39,19 +39,33 @@ def train(side: Side, name: str, rank: int, turns: Turns) -> None:
     if side.method in ("tfdist", "sharded"):
         import tfdist
 
-        # The other sides do not synchronize batch normalization either.
+        options = {} if side.is_default else {"communicator": "mpi"}
+        # The DDP and Horovod sides do not synchronize batch normalization either.
         tfdist.distribute(
-            communicator="mpi", shard_optimizer=side.method == "sharded", sync_batch_norm=False
+            shard_optimizer=side.method == "sharded", sync_batch_norm=False, **options
         )
     elif side.method == "data-parallel":
         keras.distribution.set_distribution(keras.distribution.DataParallel())
-    elif side.framework != "jax":
+    elif side.framework == "keras-torch":
+        prepare_torch(is_distributed=side.method == "ddp")
+    elif side.framework != "jax" and not side.is_default:
         disable_thread_spinning()
 
     if side.method == "by-hand":
         train_by_hand(name, rank, turns, jit_compile=side.xla)
     else:
         fit(side, name, rank, turns)
+
+
+def prepare_torch(*, is_distributed: bool) -> None:
+    import torch
+
+    torch.set_flush_denormal(True)  # as TensorFlow and XLA do
+    if is_distributed:
+        keras.distribution.initialize()
+        # With several processes, `fit` refuses to shard arrays, so each rank passes its share.
+        distribution = keras.distribution.DataParallel(auto_shard_dataset=False)
+        keras.distribution.set_distribution(distribution)
 
 
 def disable_thread_spinning() -> None:
@@ -66,12 +80,13 @@ def disable_thread_spinning() -> None:
 def fit(side: Side, name: str, rank: int, turns: Turns) -> None:
     model = keras_models.build(name)
     optimizer = horovod_adam(side) if side.method in HOROVOD_MODULES else keras_models.adam()
-    model.compile(optimizer, keras_models.loss_function(), jit_compile=side.xla)
-    if side.xla and not model.jit_compile:
+    jit_compile = side.xla or side.torch_compile
+    model.compile(optimizer, keras_models.loss_function(), jit_compile=jit_compile)
+    if jit_compile and not model.jit_compile:
         raise RuntimeError(f"Keras does not compile {name}.")
 
     batch_size = workloads.WORKLOADS[name].batch_size
-    if side.method in ("plain", *HOROVOD_MODULES):
+    if side.method in ("plain", "ddp", *HOROVOD_MODULES):
         arrays = workloads.samples(name, rank)
         batch_size //= workloads.RANKS
     else:

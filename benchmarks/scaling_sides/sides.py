@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+PINNED, DEFAULT = "pinned", "default"
+
 
 class Side(NamedTuple):
     """How a job trains, and the side that its step time is divided by."""
@@ -15,6 +17,15 @@ class Side(NamedTuple):
     is_pinned: bool = True  # whether the benchmark binds each process to a core
     is_default: bool = False  # whether `tfdist run` starts it, without any setting
     has_one_thread: bool = True  # or as many inter-op threads as cores, as under `tfdist run`
+    torch_compile: bool = False
+
+    def launched(self, launch: str) -> "Side":
+        """Returns the side as listed for `PINNED`, and as its users start it for `DEFAULT`."""
+        # The loop's users start it with mpirun, which binds two ranks to cores.
+        if launch == PINNED or self.method == "by-hand":
+            return self
+        is_ours = self.method in ("tfdist", "sharded", "import")
+        return self._replace(is_pinned=False, is_default=is_ours, has_one_thread=False)
 
 
 # Sides take turns in this order, which puts them next to their baselines.
@@ -36,6 +47,16 @@ SIDES = {
     "ddp-10g": Side("torch", "ddp", "plain-torch", hosts=2),
     "ddp-unfused": Side("torch", "ddp", "plain-torch", is_fused=False),
     "ddp-10g-unfused": Side("torch", "ddp", "plain-torch", hosts=2, is_fused=False),
+    "ddp-compiled": Side("torch", "ddp", "plain-torch-compiled", torch_compile=True),
+    "plain-torch-compiled": Side("torch", torch_compile=True),
+    "ddp-10g-compiled": Side("torch", "ddp", "plain-torch-compiled", hosts=2, torch_compile=True),
+    # Keras's DataParallel wraps the model in DDP on this backend, with a process for each rank.
+    "keras-torch": Side("keras-torch", "ddp", "plain-keras-torch"),
+    "plain-keras-torch": Side("keras-torch"),
+    "keras-torch-compiled": Side(
+        "keras-torch", "ddp", "plain-keras-torch-compiled", torch_compile=True
+    ),
+    "plain-keras-torch-compiled": Side("keras-torch", torch_compile=True),
     # Horovod's XLA operations exist only for GPUs.
     "horovod": Side("keras2", "horovod", "plain-keras2"),
     "plain-keras2": Side("keras2"),

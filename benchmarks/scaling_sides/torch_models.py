@@ -16,12 +16,15 @@ EFFICIENTNET_STAGES = (
     (5, 4, 192, 6, 2),
     (3, 1, 320, 6, 1),
 )
+# Blocks, output channels and the first block's stride.
+MOBILENET_STAGES = ((1, 64, 1), (2, 128, 2), (2, 256, 2), (6, 512, 2), (2, 1024, 2))
 
 
 def build(name: str) -> nn.Module:
     torch.manual_seed(1)
     model = BUILDERS[name]().to(memory_format=torch.channels_last)
-    workloads.check_parameters(name, sum(weight.numel() for weight in model.parameters()))
+    trainable = [weight for weight in model.parameters() if weight.requires_grad]
+    workloads.check_parameters(name, sum(weight.numel() for weight in trainable))
     return model
 
 
@@ -123,6 +126,21 @@ def efficientnet():
     return nn.Sequential(*stem, *blocks, *top, *head)
 
 
+def mobilenet():
+    relu = nn.ReLU6(inplace=True)
+    layers = [channels_first(), conv_norm(3, 32, 3, 2, bias=False), relu]
+    channels = 32
+    for blocks, outputs, stride in MOBILENET_STAGES:
+        for index in range(blocks):
+            depthwise = conv_norm(
+                channels, channels, 3, 1 if index else stride, groups=channels, bias=False
+            )
+            layers += [depthwise, relu, conv_norm(channels, outputs, 1, bias=False), relu]
+            channels = outputs
+    head = [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(0.001), nn.Linear(channels, CLASSES)]
+    return nn.Sequential(*layers, *head)
+
+
 class SelfAttention(nn.Module):
     """Multi-head attention by PyTorch's fused function."""
 
@@ -199,6 +217,19 @@ class Recommender(nn.Module):
         return self.top(torch.cat([bottom, (features @ features.mT).flatten(1)], 1))
 
 
+def lstm():
+    recurrent = nn.LSTM(WIDTH, WIDTH, num_layers=2, batch_first=True)
+    for name, weight in recurrent.named_parameters():
+        if name.startswith("bias_hh"):  # Keras has one bias for each gate, and PyTorch two
+            weight.requires_grad_(False)
+    return nn.Sequential(
+        nn.Embedding(workloads.VOCABULARY, WIDTH),
+        recurrent,
+        Lambda(lambda outputs_and_state: outputs_and_state[0]),
+        nn.Linear(WIDTH, workloads.VOCABULARY),
+    )
+
+
 BUILDERS = {
     "mlp": mlp,
     "resnet50": resnet50,
@@ -206,4 +237,6 @@ BUILDERS = {
     "vit": vit,
     "gpt2": gpt2,
     "recommender": Recommender,
+    "mobilenet": mobilenet,
+    "lstm": lstm,
 }

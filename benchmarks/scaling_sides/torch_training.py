@@ -24,6 +24,8 @@ def train(side: Side, name: str, rank: int, turns: Turns) -> None:
             broadcast_buffers=False,
             bucket_cap_mb=None if side.is_fused else 2,
         )
+    if side.torch_compile:
+        model = torch.compile(model)  # around DDP, so that it splits the graph at the buckets
     optimizer = torch.optim.Adam(model.parameters(), workloads.LEARNING_RATE, fused=True)
 
     for batch in itertools.cycle(workloads.batches(name, rank)):

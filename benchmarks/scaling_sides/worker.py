@@ -1,4 +1,4 @@
-"""One process of a job: `python -m scaling_sides.worker SIDE MODEL SOCKET`."""
+"""One process of a job: `python -m scaling_sides.worker SIDE LAUNCH MODEL SOCKET`."""
 
 import os
 import sys
@@ -6,10 +6,12 @@ import sys
 from scaling_sides.sides import SIDES
 from scaling_sides.turns import Turns
 
+RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "HOROVOD_RANK", "RANK")
 
-def main(name: str, model: str, address: str) -> None:
-    side = SIDES[name]
-    rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("HOROVOD_RANK", "0")))
+
+def main(name: str, launch: str, model: str, address: str) -> None:
+    side = SIDES[name].launched(launch)
+    rank = next((int(os.environ[key]) for key in RANK_VARIABLES if key in os.environ), 0)
     # Before the framework starts its threads, which inherit it.
     cores = sorted(os.sched_getaffinity(0))
     if side.is_pinned:

@@ -14,6 +14,8 @@ MODELS = {
     "gpt2": "GPT-2",
     "recommender": "Recommender",
     "mlp": "MLP",
+    "mobilenet": "MobileNet (held out)",
+    "lstm": "LSTM (held out)",
 }
 
 
