@@ -154,10 +154,13 @@ def _must_be_equal(variable: tf.Variable) -> bool:
 
 def _first_elements(variable: tf.Variable) -> np.ndarray:
     value = view_of(first_copy(variable))
-    if value.shape.num_elements() > _COMPARED_ELEMENTS:
+    if value.shape.num_elements() <= _COMPARED_ELEMENTS:
+        return np.asarray(value.numpy())
+    if "GPU" in value.device:
         with tf.device(value.device):
             value = tf.reshape(value, [-1])[:_COMPARED_ELEMENTS]
-    return np.asarray(value.numpy())
+    # On the host, NumPy slices the buffer in a fraction of the time that TensorFlow takes.
+    return np.asarray(value).ravel()[:_COMPARED_ELEMENTS].copy()
 
 
 def portable_name(variable: tf.Variable) -> str:
