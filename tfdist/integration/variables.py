@@ -117,18 +117,23 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
                 return tf.add_n([copy.read_value() for copy in self.values])
         return super()._get_cross_replica()
 
-    def assign(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign(value, *args, **kwargs)
+            return self._use_primary().assign(value, use_locking, name, read_value)
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign(value, *args, **kwargs)
-        value = tf.cast(tf.convert_to_tensor(value), self.dtype)
-        result = super().assign(value, *args, **kwargs)
-        self.distribute_total(value)
+            return super().assign(value, use_locking, name, read_value)
+        values_util.mark_as_unsaveable()
+        self.distribute_total(tf.cast(tf.convert_to_tensor(value), self.dtype))
         runner = self._distribute_strategy.extended.runner
         if runner.context.step is None:
             runner.initial_values.assignments.record_metric(self)
-        return result
+        return self.read_value() if read_value else tf.no_op()
 
     def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
         if uses_primary_only(self._distribute_strategy):
@@ -155,9 +160,11 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             step.totals.pop(id(self), None)
         is_chief = self._distribute_strategy.extended.group.rank == 0
         for index, copy in enumerate(self.values):
-            copy.assign(total if is_chief and index == 0 else tf.zeros_like(total))
+            copy.assign(
+                total if is_chief and index == 0 else tf.zeros_like(total), read_value=False
+            )
         if self.tfdist_total is not None:
-            self.tfdist_total.assign(total)
+            self.tfdist_total.assign(total, read_value=False)
 
     def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
         # TensorFlow would divide a restored sum among the copies too.
