@@ -25,13 +25,16 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TextIO, TypeAlias
 
+import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.variables import first_copy
 from tfdist.cluster.world import World
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
 from tfdist.state.checksums import checksums_of_values
-from tfdist.state.placement import Owned, placement_of
+from tfdist.state.chunks import view_of
+from tfdist.state.placement import Owned, placement_of, REPLICATED
 
 Write: TypeAlias = Callable[[], Sequence[pathlib.Path]]
 """Saves something, and returns its files."""
@@ -65,7 +68,7 @@ def write_once(
 
     @functools.cache
     def contents() -> str:
-        values = (variable.numpy() for variable in variables if variable.dtype != tf.string)
+        values = (_value_of(variable) for variable in variables if variable.dtype != tf.string)
         # Keras lists the variables of an export in the order of a set.
         return _digest(f"{description} {sorted(checksums_of_values(values))}")
 
@@ -82,6 +85,14 @@ def write_once(
         with receipt.opened(locks=False):
             if not receipt.accept(contents):
                 write()
+
+
+def _value_of(variable: tf.Variable) -> tf.Tensor | np.ndarray:
+    """Reads a variable; if its first copy has the value, then in place, on its own device."""
+    is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ
+    if is_aggregated or placement_of(variable) is not REPLICATED:
+        return variable.numpy()
+    return view_of(first_copy(variable))
 
 
 def _may_skip(strategy: tf.distribute.Strategy, variables: Sequence[tf.Variable]) -> bool:
