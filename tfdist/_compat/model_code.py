@@ -12,6 +12,7 @@ from tfdist._compat.optimizers.nested import inside, nested
 from tfdist.graph.user_code import is_keras_module, is_library_module
 
 _PYTHON_MODULES = {"abc", "builtins", "collections", "collections.abc", "typing"}
+_PLAIN_TYPES = {type(None), bool, int, float, str, tuple, list, set, dict}
 _STEP_METHODS = {"train_step", "test_step", "compute_loss"}
 # Methods of an optimizer that no step calls, or only with gradients that are already reduced.
 _SAFE_OPTIMIZER_METHODS = {
@@ -54,7 +55,11 @@ def overridden_methods(instance: object) -> set[str]:
     """Returns the methods of a library's class that a subclass or the instance has replaced."""
     subclasses = user_classes(instance)
     names = {name for cls in subclasses for name in vars(cls)}
-    names |= {name for name, value in vars(instance).items() if _is_user_callable(value)}
+    names |= {
+        name
+        for name, value in vars(instance).items()
+        if type(value) not in _PLAIN_TYPES and _is_user_callable(value)
+    }
     bases = [cls for cls in type(instance).__mro__ if is_library_module(cls.__module__)]
     return {name for name in names if any(inspect.isfunction(vars(cls).get(name)) for cls in bases)}
 
@@ -67,6 +72,8 @@ def _is_user_callable(value: object) -> bool:
 def holds_user_code(layer: keras.layers.Layer) -> bool:
     """Returns whether a layer was given a function, a method or a subclass's object to run."""
     for name, value in vars(layer).items():
+        if type(value) in _PLAIN_TYPES:  # most are, and each Keras call checks every layer
+            continue
         if name.endswith(_SAFE_ATTRIBUTES) and "activity" not in name:
             continue
         if inspect.isfunction(value) and _is_user_callable(value):

@@ -7,6 +7,7 @@ have at most 32 bits: in longer ones, two flipped sign bits would cancel.
 
 import collections
 import itertools
+import math
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeGuard
@@ -15,7 +16,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.variables import copies, first_copy
-from tfdist.state.chunks import slice_of, view_of
+from tfdist.state.chunks import CHUNK_BYTES, slice_of, view_of
 
 _CHUNK_WORDS = 2**20  # A GPU holds three int64 tensors of this length: keys, words and products.
 _CHUNK_FACTOR = 6364136223846793005  # makes the order of chunks count
@@ -40,12 +41,23 @@ def checksums_of_values(values: Iterable[tf.Tensor | np.ndarray]) -> list[int]:
 
 
 def _views(local: Iterable[tf.Variable]) -> Iterator[tf.Tensor | np.ndarray]:
+    """Reads small variables in runs: alternating between TensorFlow and NumPy takes twice as long.
+
+    A run is about a chunk, since TensorFlow duplicates a small variable after a sparse operation.
+    """
+    run: list[tf.Tensor | np.ndarray] = []
+    num_bytes = 0
     for copy in local:
         try:
-            yield view_of(copy)
+            run.append(view_of(copy))
         # The first run of a step has yet to initialize it; without values its checksum is 0.
         except (tf.errors.FailedPreconditionError, tf.errors.NotFoundError):
-            yield np.zeros(0, np.uint8)
+            run.append(np.zeros(0, np.uint8))
+        num_bytes += math.prod(run[-1].shape) * copy.dtype.size
+        if num_bytes >= CHUNK_BYTES:
+            yield from run
+            run, num_bytes = [], 0
+    yield from run
 
 
 def _checksums(all_values: Iterable[tf.Tensor | np.ndarray], max_words: int | None) -> np.ndarray:

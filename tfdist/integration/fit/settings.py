@@ -128,9 +128,7 @@ def _layers(model: keras.Model) -> list[dict[str, object]]:
     """Returns the layer configs from the model's config, or else from the layers themselves."""
     config = _config(model)
     if "layers" in config:
-        return [
-            {"class": layer["class_name"], **_plain(layer["config"])} for layer in config["layers"]
-        ]
+        return [{"class": layer["class_name"], **layer["config"]} for layer in config["layers"]]
     return [
         {"class": type(layer).__name__, **_config(layer)} for layer in getattr(model, "layers", [])
     ]
@@ -145,6 +143,8 @@ def _config(value: keras.layers.Layer) -> dict[str, Any]:
 
 def _plain(value: object) -> Any:
     """Converts a config to plain values, without the names that Keras numbers by creation order."""
+    if value is None or isinstance(value, str | int | float):  # most are, and this test is fast
+        return value
     if isinstance(value, Mapping):
         class_name = str(value.get("class_name"))
         if class_name.endswith("Policy"):
