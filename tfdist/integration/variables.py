@@ -135,20 +135,33 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             runner.initial_values.assignments.record_metric(self)
         return self.read_value() if read_value else tf.no_op()
 
-    def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign_add(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign_add(value, *args, **kwargs)
+            return self._use_primary().assign_add(value, use_locking, name, read_value)
         # Keras 2's metrics call this, also in a loop outside of replicas.
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign_add(value, *args, **kwargs)
-        return self.assign(self._get_cross_replica() + tf.cast(value, self.dtype), *args, **kwargs)
+            return super().assign_add(value, use_locking, name, read_value)
+        total = self._get_cross_replica() + tf.cast(value, self.dtype)
+        return self.assign(total, use_locking, name, read_value)
 
-    def assign_sub(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign_sub(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign_sub(value, *args, **kwargs)
+            return self._use_primary().assign_sub(value, use_locking, name, read_value)
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign_sub(value, *args, **kwargs)
-        return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
+            return super().assign_sub(value, use_locking, name, read_value)
+        return self.assign_add(-tf.cast(value, self.dtype), use_locking, name, read_value)
 
     def distribute_total(self, total: tf.Tensor) -> None:
         """Makes the copies of all ranks sum to a value.
