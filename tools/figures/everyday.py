@@ -1,4 +1,4 @@
-"""The tables of default_launch.py, local_launch.py, first_step.py and long_run.py."""
+"""The tables of default_launch.py, local_launch.py, first_step.py, calls.py and long_run.py."""
 
 import statistics
 
@@ -46,6 +46,27 @@ def first_step_core(results: dict) -> Rows:
         yield [f"`{name}`", *medians, with_range(ratios)]
 
 
+def call_ratios(times_s: dict[str, list[float]]) -> list[float]:
+    """Returns each round's time for a call, over that of plain Keras."""
+    return [ours / plain for ours, plain in zip(times_s["tfdist"], times_s["plain"], strict=True)]
+
+
+def calls(results: dict) -> Rows:
+    yield [
+        "Call",
+        "Small: plain Keras, ms",
+        "Ours over it",
+        "Large: plain Keras, ms",
+        "Ours over it",
+    ]
+    for title, cases in results["times_s"].items():
+        cells = [title]
+        for times_s in cases.values():
+            plain_ms = 1000 * statistics.median(times_s["plain"])
+            cells += [milliseconds(plain_ms, ".1f"), with_range(call_ratios(times_s))]
+        yield cells
+
+
 def long_run(results: dict) -> Rows:
     windows = len(results["largest"]["threads"])
     ends = [results["epochs"] * (index + 1) // windows for index in range(windows)]
@@ -54,4 +75,4 @@ def long_run(results: dict) -> Rows:
         yield [name, *map(str, values)]
 
 
-TABLES = (default_launch, local_launch, first_step_core, long_run)
+TABLES = (default_launch, local_launch, first_step_core, calls, long_run)
