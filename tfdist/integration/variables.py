@@ -24,6 +24,7 @@ class _Replicated:
 
     tfdist_placement: Placement = REPLICATED
     tfdist_total: tf.Variable | None = None
+    tfdist_shared_number: int | None = None
 
     def __int__(self: tf.Variable) -> int:
         return int(self.numpy())
@@ -116,33 +117,51 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
                 return tf.add_n([copy.read_value() for copy in self.values])
         return super()._get_cross_replica()
 
-    def assign(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign(value, *args, **kwargs)
+            return self._use_primary().assign(value, use_locking, name, read_value)
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign(value, *args, **kwargs)
-        value = tf.cast(tf.convert_to_tensor(value), self.dtype)
-        result = super().assign(value, *args, **kwargs)
-        self.distribute_total(value)
+            return super().assign(value, use_locking, name, read_value)
+        values_util.mark_as_unsaveable()
+        self.distribute_total(tf.cast(tf.convert_to_tensor(value), self.dtype))
         runner = self._distribute_strategy.extended.runner
         if runner.context.step is None:
             runner.initial_values.assignments.record_metric(self)
-        return result
+        return self.read_value() if read_value else tf.no_op()
 
-    def assign_add(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign_add(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign_add(value, *args, **kwargs)
+            return self._use_primary().assign_add(value, use_locking, name, read_value)
         # Keras 2's metrics call this, also in a loop outside of replicas.
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign_add(value, *args, **kwargs)
-        return self.assign(self._get_cross_replica() + tf.cast(value, self.dtype), *args, **kwargs)
+            return super().assign_add(value, use_locking, name, read_value)
+        total = self._get_cross_replica() + tf.cast(value, self.dtype)
+        return self.assign(total, use_locking, name, read_value)
 
-    def assign_sub(self, value: tf.Tensor, *args: object, **kwargs: object) -> object:
+    def assign_sub(
+        self,
+        value: tf.Tensor,
+        use_locking: bool = False,
+        name: str | None = None,
+        read_value: bool = True,
+    ) -> object:
         if uses_primary_only(self._distribute_strategy):
-            return self._use_primary().assign_sub(value, *args, **kwargs)
+            return self._use_primary().assign_sub(value, use_locking, name, read_value)
         if self._aggregation != tf.VariableAggregation.SUM or self._writes_one_copy():
-            return super().assign_sub(value, *args, **kwargs)
-        return self.assign_add(-tf.cast(value, self.dtype), *args, **kwargs)
+            return super().assign_sub(value, use_locking, name, read_value)
+        return self.assign_add(-tf.cast(value, self.dtype), use_locking, name, read_value)
 
     def distribute_total(self, total: tf.Tensor) -> None:
         """Makes the copies of all ranks sum to a value.
@@ -154,9 +173,11 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             step.totals.pop(id(self), None)
         is_chief = self._distribute_strategy.extended.group.rank == 0
         for index, copy in enumerate(self.values):
-            copy.assign(total if is_chief and index == 0 else tf.zeros_like(total))
+            copy.assign(
+                total if is_chief and index == 0 else tf.zeros_like(total), read_value=False
+            )
         if self.tfdist_total is not None:
-            self.tfdist_total.assign(total)
+            self.tfdist_total.assign(total, read_value=False)
 
     def _gather_saveables_for_checkpoint(self) -> dict[str, Callable[..., object]]:
         # TensorFlow would divide a restored sum among the copies too.
