@@ -9,6 +9,8 @@ from tfdist.cluster.world import World
 from tfdist.data.analysis.ramp import Ramp
 from tfdist.data.tfrecords.files import Index
 
+Reread = Callable[[int, World], object]
+
 
 class DatasetInfo(Record):
     """What tfdist knows of a dataset, and the datasets that it has derived from that dataset."""
@@ -29,7 +31,7 @@ class DatasetInfo(Record):
     """The fingerprints of the tables and integer arrays in which its functions look up."""
     array_checksum = Field[int]()
     """The fingerprint of this source's arrays."""
-    reread = Field[Callable[[int, World], object] | None](None)
+    reread = Field[Reread | None](None)
     """A function that reads a batch again, after the ranks of an elastic job have changed."""
     iterated = Field[int](0)
     """How many iterators were created over this shuffle."""

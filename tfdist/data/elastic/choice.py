@@ -1,14 +1,10 @@
 """Decides whether a dataset needs the code for elastic jobs, which other jobs do not import."""
 
-from collections.abc import Callable
-
 import tensorflow as tf
 
-from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of, is_ours
+from tfdist.data.analysis.dataset_info import Reread
 from tfdist.data.datasets.dataset import RankDataset
-
-Reread = Callable[[int, World], object]
 
 
 def for_elastic_steps(

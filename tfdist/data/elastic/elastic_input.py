@@ -22,6 +22,7 @@ from tfdist.comm.process_group import EVEN, group_of, ProcessGroup
 from tfdist.comm.tensors import host_variable
 from tfdist.compatibility import check_compatible, Feature
 from tfdist.data.analysis.chain import without_read_ahead
+from tfdist.data.analysis.dataset_info import Reread
 from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import pad_to_longest, take_shard
 from tfdist.data.checks.diagnosis import NUMBER_BITS
@@ -34,7 +35,6 @@ from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import rewrite_for_ranks
 from tfdist.data.datasets.sharded_map import cached_on_dataset
 from tfdist.data.datasets.skipping import Skippable, Skipper
-from tfdist.data.elastic.choice import Reread
 from tfdist.data.elastic.elastic_map import unmapped_batches
 from tfdist.data.elastic.local_shards import layout_of, PendingBatch
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, SHARDS_KEY
