@@ -20,6 +20,7 @@ def check_programs(names):
     with recording() as traces:
         oracle.check(*names, jit=True)
     assert all(traces.segments(index) for index in range(len(traces)))
+    assert "MatMul" not in traces.uncompiled()
     assert len(traces) >= len(set(names) & set(oracle.TRAINING))
     assert current_job().group.device == "GPU:0"
 

@@ -200,6 +200,9 @@ class PlacedGraph:
         variables = [
             self._variables.get(tensor.name) for tensor in op.inputs if tensor.dtype == tf.resource
         ]
+        if "Call" in op.type:
+            # Its first variable may be the host's token, which orders the collectives within it.
+            variables = [device for device in variables if device in self._replicas]
         sources = [
             self.operations[tensor.op] for tensor in op.inputs if tensor.op in self.operations
         ]
