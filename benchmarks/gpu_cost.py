@@ -27,6 +27,7 @@ is five steps. If a side's baseline is named too, their turns alternate; on two 
 
 import argparse
 import contextlib
+import itertools
 import json
 import pathlib
 import sys
@@ -52,6 +53,7 @@ from tools.figures.gpu_cost import gpu_cost, gpu_first_step, gpu_hosts, gpu_step
 
 STORED = common.RESULTS / "gpu_cost.json"
 Turn = dict[str, float]
+_VERSIONS = ("2x1", "1.4.0")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -101,7 +103,8 @@ def measure(
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the sides that have one baseline, with their figures.
 
-    At most two jobs exist at a time, to bound memory.
+    To bound memory, one side at a time alternates with the baseline. Only the two versions of
+    tfdist also alternate with each other.
     """
     python = pathlib.Path(options.hub if WORKLOADS[model].needs_hub else sys.executable).absolute()
     sides = [side for side in options.sides if SIDES[side].baseline == baseline_side]
@@ -123,25 +126,31 @@ def measure(
     if SIDES[baseline_side].hosts > 1:
         settings = [Durations(max(KERNELS_MS), network_ms) for network_ms in options.networks_ms]
     schedule = [durations for durations in settings for _ in range(options.rounds)]
+    groups = [[side] for side in others]
+    if set(_VERSIONS) <= set(others):
+        groups = [list(_VERSIONS), *(group for group in groups if group[0] not in _VERSIONS)]
     with contextlib.ExitStack() as stack:
         baseline = None
         if baseline_side in sides:
             num_turns = len(schedule) * max(1, len(others))
             baseline = stack.enter_context(start(baseline_side, num_turns))
         baseline_turns: list[Turn] = []
-        for side in others:
-            with (
-                reporting_failure(f"{model} on {side}", failed),
-                start(side, len(schedule)) as job,
-            ):
-                turns = []
-                for durations in schedule:
-                    turns.append(take_turn(job, durations))
+        for group in groups:
+            name = f"{model} on {' or '.join(group)}"
+            with reporting_failure(name, failed), contextlib.ExitStack() as running:
+                started = {
+                    side: running.enter_context(start(side, len(schedule))) for side in group
+                }
+                turns_of: dict[str, list[Turn]] = {side: [] for side in group}
+                for durations, (side, job) in itertools.product(schedule, started.items()):
+                    turn = take_turn(job, durations)
+                    turns_of[side].append(turn)
                     if baseline:
                         baseline_turns.append(take_turn(baseline, durations))
-                        for name in ("step_ms", "cpu_ms"):
-                            turns[-1][f"baseline_{name}"] = baseline_turns[-1][name]
-                yield side, job.finish() | {"turns": turns}
+                        for figure in ("step_ms", "cpu_ms"):
+                            turn[f"baseline_{figure}"] = baseline_turns[-1][figure]
+                for side, job in started.items():
+                    yield side, job.finish() | {"turns": turns_of[side]}
         if baseline:
             turns = baseline_turns or [take_turn(baseline, durations) for durations in schedule]
             yield baseline_side, baseline.finish() | {"turns": turns}
