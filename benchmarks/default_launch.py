@@ -1,7 +1,7 @@
 """Times small steps under a plain `tfdist run -np 2`, over a hand-written loop at its best setting.
 
     python benchmarks/default_launch.py
-    python benchmarks/default_launch.py --models mlp --causes    separates Keras's cost from ours
+    python benchmarks/default_launch.py --models mlp --causes    also times pinned processes
 
 The loop runs under mpirun with one thread for each rank, both pinned to a core and not; the faster
 one counts. The sides take turns. Writes benchmarks/results/default_launch.json.
@@ -23,9 +23,9 @@ from tools.figures.everyday import launch_ratios
 from tools.figures.tables import with_range
 
 MODELS = ("mlp", "small_gpt", "small_convnet")
-SIDES = ("by-hand", "default", "by-hand-unpinned")
-# Keras on a rank's share, with one thread and with those of the default launch; and tfdist, pinned.
-CAUSES = ("plain", "plain-threads", "tfdist")
+# The last is plain Keras on a rank's share, with the threads of the default launch.
+SIDES = ("by-hand", "default", "by-hand-unpinned", "plain-threads")
+CAUSES = ("plain", "tfdist")  # both pinned, with one thread
 TURN_S = 0.7
 
 

@@ -5,18 +5,22 @@ import statistics
 from tools.figures.tables import milliseconds, Rows, with_range
 
 
-def launch_ratios(times_s: dict[str, list[float]]) -> list[float]:
-    """Returns each round's step time under the default launch, over that of the faster loop."""
+def launch_ratios(times_s: dict[str, list[float]], side: str = "default") -> list[float]:
+    """Returns each round's step time of a side, over that of the faster loop."""
     best = min((times_s["by-hand"], times_s["by-hand-unpinned"]), key=statistics.median)
-    return [ours / loop for ours, loop in zip(times_s["default"], best, strict=True)]
+    return [ours / loop for ours, loop in zip(times_s[side], best, strict=True)]
 
 
 def default_launch(results: dict) -> Rows:
     times_s = results["times_s"]
-    yield ["Step time over the loop's", "Without XLA", "With XLA"]
+    yield ["Step time over the loop's", "tfdist", "Plain Keras", "tfdist, XLA", "Plain Keras, XLA"]
     for model in times_s:
         if not model.endswith("-xla"):
-            ratios = [launch_ratios(times_s[model + suffix]) for suffix in ("", "-xla")]
+            ratios = [
+                launch_ratios(times_s[model + suffix], side)
+                for suffix in ("", "-xla")
+                for side in ("default", "plain-threads")
+            ]
             yield [f"`{model}`", *map(with_range, ratios)]
 
 
