@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tfdist.plans.buckets import plan_buckets, plan_gradients, plan_large_buckets
+from tfdist.plans.buckets import plan_buckets, plan_gradients
 
 F = "float32"
 D = "float64"
@@ -69,12 +69,3 @@ def test_each_tensor_is_in_one_bucket_of_one_dtype_within_the_threshold(tensors,
     for bucket in buckets:
         assert len({dtypes[index] for index in bucket}) == 1
         assert len(bucket) == 1 or sum(sizes_bytes[index] for index in bucket) <= fusion_bytes
-
-
-@pytest.mark.parametrize(
-    ("mib", "within_host", "between_hosts"), [(8, 1, 1), (16, 1, 2), (48, 2, 3), (200, 3, 3)]
-)
-def test_the_number_of_segments_follows_from_the_size(mib, within_host, between_hosts):
-    sizes_bytes, dtypes = [2**20] * mib, [F] * mib
-    assert len(plan_large_buckets(sizes_bytes, dtypes)) == within_host
-    assert len(plan_large_buckets(sizes_bytes, dtypes, spans_hosts=True)) == between_hosts

@@ -483,9 +483,7 @@ class Executor(Sequencer):
             plan = plan_buckets
         elif in_turn and is_compiled_for_gpus():
             max_bytes = _MAX_ENCODED_BYTES if self.compresses else MAX_MESSAGE_BYTES
-            plan = functools.partial(
-                plan_large_buckets, max_bytes=max_bytes, spans_hosts=self.spans_hosts
-            )
+            plan = functools.partial(plan_large_buckets, max_bytes=max_bytes)
 
         def steps(number: int, bucket: list[int], on_wire: list[Copies]) -> Steps:
             firsts = [copies[0] for copies in on_wire]

@@ -13,8 +13,6 @@ MAX_MESSAGE_BYTES = 2**32
 """The size to which oversized messages are cut: 2^30 floats, since XLA and MPI count in int32."""
 _SMALL_BYTES = 2**20
 _LEAST_BUCKETS = 8
-_BUCKETS_PER_CUT_WITHIN_HOST = 2
-"""A cut idles the GPU for about a millisecond, in which the links of a host move 10 MB or more."""
 _MAX_PADDING = 1.05
 _CUT_BYTES = 256  # a slice that starts at a multiple of this is no copy
 
@@ -40,32 +38,23 @@ def plan_large_buckets(
     dtypes: Sequence[str],
     fusion_bytes: int = DEFAULT_FUSION_BYTES,
     max_bytes: int = MAX_MESSAGE_BYTES,
-    *,
-    spans_hosts: bool = False,
 ) -> list[list[int]]:
     """Plans a bucket for each part of a backward pass, if `fusion_bytes` is the default.
 
     This is for the segments of a step on GPUs, where the host waits for each message. A part
-    with more than `max_bytes` gets several buckets. Parts are larger within a host, where the
-    same bytes take less time to send.
+    with more than `max_bytes` gets several buckets.
 
     Example:
         >>> plan_large_buckets([2**24] * 5, ["float32"] * 5)
         [[4, 3], [2, 1], [0]]
-        >>> plan_large_buckets([2**23] * 4, ["float32"] * 4)
-        [[3, 2, 1, 0]]
         >>> plan_large_buckets([2**24] * 5, ["float32"] * 5, max_bytes=2**24)
         [[4], [3], [2], [1], [0]]
     """
     small = plan_gradients(sizes_bytes, dtypes, fusion_bytes)
     if fusion_bytes != DEFAULT_FUSION_BYTES:
         return small
-    if spans_hosts:
-        parts = plan_cuts(small, sizes_bytes, fusion_bytes)
-    else:
-        parts = plan_cuts(small, sizes_bytes, fusion_bytes, _BUCKETS_PER_CUT_WITHIN_HOST)
     large = []
-    for part in map(sorted, parts):
+    for part in map(sorted, plan_cuts(small, sizes_bytes, fusion_bytes)):
         sizes = [sizes_bytes[index] for index in part]
         for bucket in plan_buckets(sizes, [dtypes[index] for index in part], max_bytes):
             large.append([part[position] for position in bucket])

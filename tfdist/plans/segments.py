@@ -24,14 +24,11 @@ class Node(NamedTuple):
 
 
 def plan_cuts(
-    buckets: Sequence[Sequence[int]],
-    sizes_bytes: Sequence[int],
-    fusion_bytes: int,
-    least_buckets: float = 0.75,
+    buckets: Sequence[Sequence[int]], sizes_bytes: Sequence[int], fusion_bytes: int
 ) -> list[list[int]]:
     """Joins buckets into the at most three parts in which a backward pass hands over gradients.
 
-    A cut must let `least_buckets` times `fusion_bytes` leave early: less is not worth a segment.
+    A cut must let three quarters of a full bucket leave early, since less is not worth a segment.
 
     Example:
         >>> plan_cuts([[4], [3], [2], [1], [0]], [10] * 5, fusion_bytes=20)
@@ -43,7 +40,7 @@ def plan_cuts(
         allowed = [
             cut
             for cut in range(cuts[-1] + 1, len(buckets))
-            if ends[cut] - ends[cuts[-1]] >= least_buckets * fusion_bytes
+            if ends[cut] - ends[cuts[-1]] >= 0.75 * fusion_bytes
         ]
         in_time = [cut for cut in allowed if ends[cut] <= fraction * ends[-1]]
         cuts += in_time[-1:] or allowed[:1]
