@@ -40,7 +40,7 @@ def gpu_step(results: dict[str, Any]) -> Rows:
         for side, figures in sides.items():
             turns = [turn for turn in figures["turns"] if "baseline_cpu_ms" in turn]
             short, long = ([turn for turn in turns if turn["kernels_ms"] == ms] for ms in (30, 200))
-            if short and side not in TWO_HOSTS:
+            if short and side not in (*TWO_HOSTS, "restart"):
                 yield [
                     MODELS.get(model, model),
                     side,
