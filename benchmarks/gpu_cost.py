@@ -150,7 +150,10 @@ def measure(
                         for figure in ("step_ms", "cpu_ms"):
                             turn[f"baseline_{figure}"] = baseline_turns[-1][figure]
                 for side, job in started.items():
-                    yield side, job.finish() | {"turns": turns_of[side]}
+                    figures = job.finish() | {"turns": turns_of[side]}
+                    if baseline:  # a later run may replace the stored baseline
+                        figures["baseline_first_step_cpu_s"] = baseline.figures["first_step_cpu_s"]
+                    yield side, figures
         if baseline:
             turns = baseline_turns or [take_turn(baseline, durations) for durations in schedule]
             yield baseline_side, baseline.finish() | {"turns": turns}

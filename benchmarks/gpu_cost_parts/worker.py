@@ -31,7 +31,8 @@ def main(address: str) -> None:
 
     allocate_exact_sizes()
     if side.uses_keras_2:
-        tf.config.optimizer.set_jit("autoclustering")  # XLA cannot compile Horovod's operations
+        # Horovod's operations for XLA do not build since TensorFlow 2.16.
+        tf.config.optimizer.set_jit("autoclustering")
         # Merging slices would read their number from a kernel that the dry run skips.
         keras.optimizers.Optimizer._deduplicate_sparse_grad = lambda _, gradients: [
             tf.convert_to_tensor(gradient) for gradient in gradients

@@ -20,8 +20,7 @@ TWO_HOSTS = {
     "hierarchical": "hierarchical",
     "hierarchical_fp16": "hierarchical, fp16",
 }
-BASELINES = {"horovod": "plain_keras_2", "restart": "plain_restart"}
-ONLY_TIMED = ("1.4.0", *BASELINES, *BASELINES.values())
+ONLY_TIMED = ("1.4.0", "horovod", "plain_keras_2", "restart", "plain_restart")
 Figures = dict[str, Any]
 
 
@@ -56,9 +55,8 @@ def gpu_first_step(results: dict[str, Any]) -> Rows:
     yield ["Model", "Side", "Baseline, s", "A rank, s", "Ratio"]
     for model, sides in results["models"].items():
         for side, figures in sides.items():
-            baseline = sides.get(BASELINES.get(side, "plain"))
-            if baseline and not side.startswith("plain") and side not in TWO_HOSTS:
-                base_s, own_s = baseline["first_step_cpu_s"], figures["first_step_cpu_s"]
+            base_s, own_s = figures.get("baseline_first_step_cpu_s"), figures["first_step_cpu_s"]
+            if base_s and side not in TWO_HOSTS:
                 times = [f"{base_s:.1f}", f"{own_s:.1f}", f"{own_s / base_s:.2f}"]
                 yield [MODELS.get(model, model), side, *times]
 
