@@ -251,3 +251,20 @@ def test_predict_notices_an_update_at_the_end_of_a_table():
         pairs = zip(tape.gradient(loss, table.weights), table.weights, strict=True)
         keras.optimizers.SGD(1.0).apply_gradients(pairs)
     np.testing.assert_array_equal(model.predict(last, verbose=0), [[-1], [-1]])
+
+
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_update_on_one_rank_is_refused_under_mixed_precision():
+    """Keras 2 wraps such a layer's variables, and forwards only the attributes that it lacks."""
+    strategy = tfdist.distribute()
+    layer = keras.layers.Dense(2, dtype="mixed_bfloat16")
+    layer.build((None, 4))
+    optimizer = sgd()
+    optimizer.build(layer.trainable_variables)
+    step = tfdist.data_parallel(lambda x: tf.reduce_mean(tf.cast(layer(x), tf.float32)))
+    step(tf.ones((4, 4)))
+    if strategy.is_chief:
+        optimizer.apply_gradients([(tf.ones(v.shape), v) for v in layer.trainable_variables])
+    with pytest.raises(tfdist.RankMismatchError):
+        step(tf.ones((4, 4)))

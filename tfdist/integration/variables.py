@@ -24,7 +24,7 @@ class _Replicated:
 
     tfdist_placement: Placement = REPLICATED
     tfdist_total: tf.Variable | None = None
-    tfdist_shared_number: int | None = None
+
 
     def __int__(self: tf.Variable) -> int:
         return int(self.numpy())
