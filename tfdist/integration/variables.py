@@ -25,7 +25,6 @@ class _Replicated:
     tfdist_placement: Placement = REPLICATED
     tfdist_total: tf.Variable | None = None
 
-
     def __int__(self: tf.Variable) -> int:
         return int(self.numpy())
 
