@@ -240,7 +240,7 @@ soak-resume: .venv/dev
 soak-features: .venv/tested
 	TFDIST_TEST_SETS=200 TFDIST_TEST_SEED=$(or $(SEED),$$(date +%Y%m%d)) $(ALLOCATOR) .venv/bin/python -m pytest -q -s tests/step/test_random_features.py
 
-# Train 5,000 steps on each GPU path, and check that nothing leaks; about 15 minutes. Without ALLOCATOR, since users' memory comes from glibc.
+# Train 5,000 steps on each GPU path, and check that nothing leaks; about 30 minutes. Without ALLOCATOR, since users' memory comes from glibc.
 soak-gpu:
 	@$(MAKE) soak-gpu-$(call choice,STACK,$(GPU_STACKS))
 
