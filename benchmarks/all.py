@@ -43,9 +43,8 @@ OPTIONS = {
 CORE = {
     "scaling": [
         *("--models", "mlp", "recommender", "vit", "gpt2", "resnet50", "mobilenet", "lstm"),
-        *("--sides", "tfdist", "tfdist-xla", "by-hand", "by-hand-xla", "jax"),
-        *("ddp", "ddp-unfused", "horovod", "horovod-unfused"),
-        *("ddp-compiled", "keras-torch", "keras-torch-compiled"),
+        *("--sides", "tfdist", "tfdist-xla", "by-hand", "by-hand-xla", "sync-bn", "sync-bn-xla"),
+        *("jax", "keras-torch", "ddp", "ddp-unfused", "ddp-compiled", "horovod", "horovod-unfused"),
     ],
     "input_work": ["imagenet", "py_dataset", "text"],
     "first_step": [],

@@ -8,14 +8,18 @@ sharded   tfdist with shard_optimizer      keras-torch   Keras on PyTorch with D
 by-hand   a minimal loop, for the MLPs     ddp           PyTorch DDP
 import    `horovod` on tfdist.horovod      horovod       Horovod with Keras 2
 
+Like DDP and Horovod, `tfdist` normalizes each rank's samples alone. `sync-bn` keeps tfdist's
+default, which normalizes shards as small as these over the global batch.
+
 On one host, each side starts as its users start it, unpinned: by a plain `tfdist run -np 2`, by
 `torchrun` or `horovodrun`, or for JAX as one process. Only the loop is pinned, as mpirun does.
 `-10g` runs on two test hosts at 10 Gbit/s, which needs root. They share this machine's cores, so
 their ranks and their baselines are pinned.
 
 A side brings its baseline with it. On one host, each peer also alternates with tfdist at the
-model's faster XLA setting, at which `tfdist-10g` runs too. `-xla` compiles tfdist's step.
-`-compiled` (torch.compile) and `-unfused` are further settings of peers; the tables show the best.
+model's faster XLA setting, at which `tfdist-10g` and `sync-bn` run too. `-xla` compiles tfdist's
+step. `-compiled` (torch.compile) and `-unfused` are further settings of peers; the tables show the
+best.
 
 Each comparison is merged into the output with its commit when it ends, so models can be measured
 one at a time. Printed ratios are of times.
@@ -44,12 +48,13 @@ from tools.figures import scaling as figures
 MODELS = [name for name in WORKLOADS if name not in ONLY_DEFAULT_LAUNCH]
 OURS = ("tfdist", "tfdist-xla")
 MLPS = ("mlp", "gated_mlp")
+WITH_BATCH_NORM = ("resnet50", "efficientnet", "mobilenet")
 WITHOUT_PEERS = ("gated_mlp",)
 SELECTABLE = [name for name, side in SIDES.items() if side.baseline]
 RATE_MBIT = 10_000
 # The machine's speed drifts within seconds, so a fast model takes several short turns in a round.
 TURN_S = 0.15
-ROUND_S = 2.0
+ROUND_S = 1.0
 MIN_TURNS = 3
 TORCH_COMPILE_WARM_UP_STEPS = 3
 PEER_PACKAGES = ("tensorflow", "tensorflow-cpu", "keras", "jax", "torch", "horovod")
@@ -299,6 +304,8 @@ def applies(name: str, model: str, *, by_default: bool) -> bool:
     side = SIDES[name]
     if side.method == "by-hand":
         return model in MLPS
+    if side.method == "sync-bn":
+        return model in WITH_BATCH_NORM
     if model not in WITHOUT_PEERS:
         return True
     if by_default:
@@ -317,7 +324,8 @@ def plan_groups(names: list[str], faster: str | None) -> list[list[tuple[str, st
     for name in names:
         side = SIDES[name]
         is_peer = side.framework != "tensorflow"
-        if faster and not is_peer and side.hosts > 1 and side.xla != SIDES[faster].xla:
+        runs_once = not is_peer and (side.hosts > 1 or side.method == "sync-bn")
+        if faster and runs_once and side.xla != SIDES[faster].xla:
             continue
         group = groups.setdefault((side.framework, side.xla, side.torch_compile), [])
         group.append((side.baseline, name) if side.method == "by-hand" else (name, side.baseline))

@@ -36,14 +36,14 @@ def synchronize() -> None:
 
 
 def train(side: Side, name: str, rank: int, turns: Turns) -> None:
-    if side.method in ("tfdist", "sharded"):
+    if side.method in ("tfdist", "sharded", "sync-bn"):
         import tfdist
 
         options = {} if side.is_default else {"communicator": "mpi"}
-        # The DDP and Horovod sides do not synchronize batch normalization either.
-        tfdist.distribute(
-            shard_optimizer=side.method == "sharded", sync_batch_norm=False, **options
-        )
+        if side.method != "sync-bn":
+            # The DDP and Horovod sides do not synchronize batch normalization either.
+            options["sync_batch_norm"] = False
+        tfdist.distribute(shard_optimizer=side.method == "sharded", **options)
     elif side.method == "data-parallel":
         keras.distribution.set_distribution(keras.distribution.DataParallel())
     elif side.framework == "keras-torch":

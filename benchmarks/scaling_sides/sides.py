@@ -24,7 +24,7 @@ class Side(NamedTuple):
         # The loop's users start it with mpirun, which binds two ranks to cores.
         if launch == PINNED or self.method == "by-hand":
             return self
-        is_ours = self.method in ("tfdist", "sharded", "import")
+        is_ours = self.method in ("tfdist", "sharded", "sync-bn", "import")
         return self._replace(is_pinned=False, is_default=is_ours, has_one_thread=False)
 
 
@@ -35,11 +35,13 @@ SIDES = {
     "plain": Side("tensorflow"),
     "tfdist-10g": Side("tensorflow", "tfdist", "plain", hosts=2),
     "sharded": Side("tensorflow", "sharded", "plain"),
+    "sync-bn": Side("tensorflow", "sync-bn", "tfdist"),
     "by-hand-xla": Side("tensorflow", "by-hand", "tfdist-xla", xla=True),
     "tfdist-xla": Side("tensorflow", "tfdist", "plain-xla", xla=True),
     "plain-xla": Side("tensorflow", xla=True),
     "tfdist-10g-xla": Side("tensorflow", "tfdist", "plain-xla", xla=True, hosts=2),
     "sharded-xla": Side("tensorflow", "sharded", "plain-xla", xla=True),
+    "sync-bn-xla": Side("tensorflow", "sync-bn", "tfdist-xla", xla=True),
     "jax": Side("jax", "data-parallel", "plain-jax", xla=True),
     "plain-jax": Side("jax", xla=True),
     "ddp": Side("torch", "ddp", "plain-torch"),

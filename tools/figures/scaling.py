@@ -143,6 +143,11 @@ def scaling_xla(results: dict) -> Rows:
     yield from ratios
 
 
+def scaling_batch_norm(results: dict) -> Rows:
+    rows = {"Over `sync_batch_norm=False`": ("sync-bn*", "tfdist*")}
+    return _table(results["step"], "Step time by default", ("resnet50", "mobilenet"), rows)
+
+
 def scaling_by_hand(results: dict) -> Rows:
     rows = {
         "The hand-written loop, without XLA": ("tfdist", "by-hand"),
@@ -194,5 +199,6 @@ TABLES = (
     scaling_throughput,
     scaling_import,
     scaling_xla,
+    scaling_batch_norm,
     scaling_by_hand,
 )
