@@ -116,8 +116,6 @@ def main() -> None:
         common.print_result(work(options.worker))
         return
 
-    from tools.figures.checkpoint_overhead import checkpoint_overhead
-
     times_s: dict[str, dict[str, list[float]]] = {}
     with tempfile.TemporaryDirectory(prefix="tfdist-bench-") as folder:
         trees = {side: pathlib.Path(folder, side) for side in ("current", "baseline")}
@@ -134,10 +132,8 @@ def main() -> None:
                 output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
                 for case, seconds in common.parse_result(output).items():
                     times_s.setdefault(case, {}).setdefault(side, []).append(seconds)
-    results = {"times_s": times_s}
-    common.write("checkpoint_overhead", results)
-    for row in checkpoint_overhead(results):
-        print(" | ".join(row))
+    common.write("checkpoint_overhead", {"times_s": times_s})
+    common.print_over_baseline(times_s)
 
 
 if __name__ == "__main__":

@@ -121,6 +121,15 @@ def resnet50_shapes() -> list[tuple[int, ...]]:
     ]
 
 
+def print_over_baseline(times: dict[str, dict[str, list[float]]]) -> None:
+    """Prints each case's "current" times over its "baseline" times, as median and range."""
+    from tools.figures.tables import with_range
+
+    for case, sides in times.items():
+        rounds = zip(sides["current"], sides["baseline"], strict=True)
+        print(f"{case}: {with_range([ours / theirs for ours, theirs in rounds])} of the baseline")
+
+
 def print_result(results: object) -> None:
     """Prints a worker's results in the format that `parse_result` reads."""
     print("RESULT", json.dumps(results), flush=True)

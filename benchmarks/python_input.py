@@ -125,16 +125,15 @@ def main() -> None:
         driver.recv()  # the first job that ends takes the other with it
         return
 
-    from tools.figures.input_work import python_input
-
     with tempfile.TemporaryDirectory(prefix="tfdist-bench-") as folder:
         trees = {side: pathlib.Path(folder, side) for side in ("current", "baseline")}
         quick.export(trees["current"], None)
         quick.export(trees["baseline"], BASELINE)
         results = {"hosts": {count: measure(trees, count, options.rounds) for count in (1, 2)}}
     common.write("python_input", results)
-    for row in python_input(results):
-        print(" | ".join(row))
+    for count, times_ms in results["hosts"].items():
+        print(f"Hosts: {count}")
+        common.print_over_baseline(times_ms)
 
 
 if __name__ == "__main__":

@@ -228,10 +228,8 @@ def test_the_throughput_table_takes_a_peers_faster_setting_and_one_kind_of_launc
         | compared("keras-torch-compiled", 2.0, "default"),
     }
     header, *rows = figures.scaling.scaling_throughput({"step": steps})
-    assert header[-2:] == ["MLP", "LSTM (held out)"]
-    assert [(row[0], *row[-2:]) for row in rows] == [
-        ("Keras on PyTorch, with `torch.compile` where faster", "", "2.00 (2.00 to 2.00)")
-    ]
+    assert header[1:] == ["Keras on PyTorch, best of eager and compiled"]
+    assert rows[-2:] == [["MLP", ""], ["LSTM (held out)", "2.00 (2.00 to 2.00)"]]
 
 
 def test_each_paper_is_named_where_its_rule_is():

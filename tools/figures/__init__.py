@@ -50,7 +50,7 @@ def refresh(text: str) -> str:
     for table in report.TABLES:
         rows[table.__name__] = table(tables.stored("report"))
     for table in (gpu_cost.gpu_step, gpu_cost.gpu_first_step, gpu_cost.gpu_hosts):
-        rows[table.__name__] = table(tables.stored("gpu_cost"))
+        rows[table.__name__] = table(gpu_cost.of_this_version(tables.stored("gpu_cost")))
     for table in scaling.TABLES:
         rows[table.__name__] = table(scaling.stored())
     return _replace_tables(text, rows)

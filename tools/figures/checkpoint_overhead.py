@@ -2,12 +2,11 @@
 
 from statistics import median
 
-from tools.figures.tables import Rows, with_range
+from tools.figures.tables import Rows
 
 
 def checkpoint_overhead(results: dict[str, dict[str, dict[str, list[float]]]]) -> Rows:
-    yield ["Time", "Seconds", "1.4.0", "Ratio"]
+    yield ["Time", "Milliseconds"]
     for case, sides in results["times_s"].items():
-        ours, theirs = sides["current"], sides["baseline"]
-        ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
-        yield [case, f"{median(ours):.3g}", f"{median(theirs):.3g}", with_range(ratios)]
+        times_ms = [1000 * time_s for time_s in sides["current"]]
+        yield [case, f"{median(times_ms):.0f} ({min(times_ms):.0f} to {max(times_ms):.0f})"]

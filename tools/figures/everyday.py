@@ -1,4 +1,4 @@
-"""The tables of default_launch.py, local_launch.py, first_step.py, calls.py and long_run.py."""
+"""The tables of default_launch.py, first_step.py, calls.py and long_run.py."""
 
 import statistics
 
@@ -22,23 +22,6 @@ def default_launch(results: dict) -> Rows:
                 for side in ("default", "plain-threads")
             ]
             yield [f"`{model}`", *map(with_range, ratios)]
-
-
-def local_launch(results: dict) -> Rows:
-    yield ["On one host", "1.4.0, ms", "Now, ms", "Ratio"]
-    titles = {
-        "first_step": "From the command to the first step",
-        "small_step": "A step with 8 kB of gradients",
-        "large_step": "A step with 34 MB of gradients",
-    }
-    for name, title in titles.items():
-        before, now = (
-            [1000 * times_s[name] for times_s in results["times_s"][side]]
-            for side in ("baseline", "current")
-        )
-        ratios = [new / old for old, new in zip(before, now, strict=True)]
-        medians = [milliseconds(statistics.median(side), "#.3g") for side in (before, now)]
-        yield [title, *medians, with_range(ratios)]
 
 
 def first_step_core(results: dict) -> Rows:
@@ -79,4 +62,4 @@ def long_run(results: dict) -> Rows:
         yield [name, *map(str, values)]
 
 
-TABLES = (default_launch, local_launch, first_step_core, calls, long_run)
+TABLES = (default_launch, first_step_core, calls, long_run)

@@ -24,6 +24,17 @@ ONLY_TIMED = ("1.4.0", "horovod", "plain_keras_2", "restart", "plain_restart")
 Figures = dict[str, Any]
 
 
+def of_this_version(results: dict[str, Any]) -> dict[str, Any]:
+    """Leaves out the earlier release, since the manual describes only the present one."""
+    models = results["models"]
+    return {
+        "models": {
+            model: {side: figures for side, figures in sides.items() if side != "1.4.0"}
+            for model, sides in models.items()
+        }
+    }
+
+
 def gpu_step(results: dict[str, Any]) -> Rows:
     """Gives what each side adds to its baseline's step, from the turns that alternated."""
     yield [

@@ -41,15 +41,11 @@ def _cells(epochs: list[dict[str, float]], plain: list[dict[str, float]]) -> lis
 
 
 def python_input(results: dict[str, Any]) -> Rows:
-    yield ["Input", "One host, ms", "Over 1.4.0", "Two hosts, ms", "Over 1.4.0"]
+    yield ["Milliseconds per step", "One host", "Two hosts"]
     layouts = list(results["hosts"].values())
     for case in layouts[0]:
-        row = [case]
-        for cases in layouts:
-            ours, theirs = cases[case]["current"], cases[case]["baseline"]
-            ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
-            row += [f"{median(ours):.1f}", with_range(ratios)]
-        yield row
+        rounds = [cases[case]["current"] for cases in layouts]
+        yield [case, *(f"{median(ms):.1f} ({min(ms):.1f} to {max(ms):.1f})" for ms in rounds)]
 
 
 def input_accuracy(results: dict[str, Any]) -> Rows:

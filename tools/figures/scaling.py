@@ -113,17 +113,18 @@ def scaling_throughput(results: dict) -> Rows:
     }
 
     def setting(peer):
-        is_tried = f"{peer}-compiled" in sides
-        return "with `torch.compile` where faster" if is_tried else "without `torch.compile`"
+        return "best of eager and compiled" if f"{peer}-compiled" in sides else "eager"
 
-    rows = {
+    peers = {
         "Keras on JAX": ("tfdist*", "jax"),
         f"Keras on PyTorch, {setting('keras-torch')}": ("tfdist*", "keras-torch"),
         f"PyTorch DDP, {setting('ddp')}": ("tfdist*", "ddp"),
-        "Horovod, on TensorFlow 2.15 without XLA": ("tfdist*", "horovod"),
+        "Horovod": ("tfdist*", "horovod"),
     }
     title = "Throughput of tfdist over"
-    return _table(results["step"], title, ALL, rows, lambda ours, peer: _ratio_cell(peer, ours))
+    table = _table(results["step"], title, ALL, peers, lambda ours, peer: _ratio_cell(peer, ours))
+    # A row for each model keeps the README's table narrow.
+    return map(list, zip(*table, strict=True))
 
 
 def scaling_import(results: dict) -> Rows:
