@@ -70,7 +70,7 @@ def _add_function(source: tf.Graph, name: str, target: tf.Graph) -> None:
 
 
 def _implementations(graph: tf.Graph, function: str) -> list[str]:
-    """Returns the functions by which TensorFlow may replace a function."""
+    """Returns the functions that TensorFlow may substitute for a function, such as cuDNN's LSTM."""
     interface = interface_of(graph, function)
     if not interface:
         return []
@@ -80,7 +80,11 @@ def _implementations(graph: tf.Graph, function: str) -> list[str]:
 def copy_operation(
     op: tf.Operation, inputs: Sequence[tf.Tensor], *, on_shards: bool = False
 ) -> tf.Operation:
-    """Copies an operation with its device and, unless it runs `on_shards`, its shapes."""
+    """Copies an operation into the current graph, on the original's device.
+
+    The outputs get the original's static shapes, unless `on_shards` says that the inputs are only
+    shards of the original inputs.
+    """
     with tf.compat.v1.get_default_graph().device(op.device):
         new = create_like(op, inputs)
     if not on_shards:

@@ -30,5 +30,5 @@ def mark(tensors: Sequence[tf.Tensor], marker: Marker) -> list[tf.Tensor]:
 
 
 def marker_of(op: tf.Operation) -> Marker | None:
-    """Returns the marker of an operation, if it has one."""
+    """Returns the marker of an operation; None if it has none."""
     return _GraphInfo(op.graph).markers.get(op.name)

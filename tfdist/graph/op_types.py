@@ -1,11 +1,11 @@
-"""Kinds of TensorFlow's operations. A feature that needs another set derives it from these."""
+"""Sets of TensorFlow operation types, from which other modules derive the sets that they need."""
 
 IDENTITIES = frozenset(("Identity", "IdentityN", "PreventGradient", "Snapshot", "StopGradient"))
-"""They return their inputs."""
+"""Operations that return their inputs."""
 UNARY_IDENTITIES = frozenset(("EnsureShape", "Identity", "StopGradient"))
-"""They return their only input without a copy."""
+"""Operations that return their only input without a copy."""
 CASTS = frozenset(("Cast", "Identity"))
-"""They return their only input, perhaps in another dtype."""
+"""Operations that return their only input, perhaps in another dtype."""
 RESHAPES = frozenset(("ExpandDims", "Reshape", "Squeeze"))
 ASSIGNMENTS = frozenset(("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp"))
 TABLE_WRITES = frozenset(("LookupTableInsertV2", "LookupTableRemoveV2"))

@@ -1,8 +1,8 @@
-"""Keeps the end of a dataset from counting as a step.
+"""Keeps a step from changing any state if it fails to read a batch at the end of a dataset.
 
 Keras 2, Keras before 3.16 without our strategy, and a custom loop that calls `next` inside a
-`tf.function` find the end of a dataset by a step that fails to read. Its operations that do not
-need the batch, such as counters and weight decay, would still run, and not on all devices.
+`tf.function` find the end of a dataset by a step that fails to read. That step's operations that do
+not need the batch, such as counters and weight decay, would still run, though only on some devices.
 """
 
 from collections.abc import Callable
@@ -18,7 +18,8 @@ def read_in_order(read: Callable[[], _Batch]) -> _Batch:
 
     Function calls are ordered too.
 
-    A read that failed early would cancel the step before it, at another collective on each rank.
+    If the read failed before earlier operations had finished, it would cancel the previous step,
+    and each rank would stop at a different collective.
     """
     if not tf.inside_function():
         return read()
@@ -37,7 +38,7 @@ def order_after_read(operation: tf.Operation) -> tf.Operation:
 
 
 class _OrderedOperations:
-    """Creates a graph's operations.
+    """Replaces a graph's `_create_op_internal`, to order new stateful operations around a read.
 
     `tf.control_dependencies` would miss replica threads, and the code that calls the iterator.
     """

@@ -16,7 +16,8 @@ def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> li
 
     The roots default to the graph's results and side effects.
 
-    The order of creation will not do: inputs can be replaced later.
+    The order of creation is not always topological, since an operation's inputs can be replaced
+    later.
     """
     seen = {tensor.op for tensor in graph.inputs}
     order = []
@@ -39,7 +40,10 @@ def needed_operations(graph: tf.Graph, roots: Sequence[tf.Operation] = ()) -> li
 
 
 def in_order(graph: tf.Graph) -> list[tf.Operation]:
-    """Returns all operations but a function's inputs, as traced, and each after its own inputs."""
+    """Returns a graph's operations in topological order, without the function's inputs.
+
+    The order of tracing is kept where possible.
+    """
     return needed_operations(graph, graph.get_operations())
 
 
@@ -64,7 +68,11 @@ def _function_attributes(op_type: str) -> list[str]:
 
 
 def interface_of(graph: tf.Graph, function: str) -> bytes:
-    """Returns the name under which TensorFlow may replace a function, as by cuDNN's LSTM."""
+    """Returns a function's `api_implements` attribute; empty if it has none.
+
+    TensorFlow may replace a function by another with the same attribute, such as an LSTM by
+    cuDNN's.
+    """
     attributes = graph._get_function(function).cached_definition.attr
     return attributes["api_implements"].s if "api_implements" in attributes else b""
 
@@ -101,7 +109,7 @@ def depends_on_samples(value: object) -> bool:
 
 
 def captured_by(tensor: tf.Tensor) -> tf.Tensor | None:
-    """Returns the outer tensor that a function's placeholder stands for, if any."""
+    """Returns the outer tensor that a function's placeholder captures; None if there is none."""
     captures = getattr(tensor.graph, "captures", ()) if tf.is_symbolic_tensor(tensor) else ()
     return next((outer for outer, inner in captures if inner is tensor), None)
 
@@ -129,7 +137,10 @@ def with_nested(operations: Iterable[tf.Operation]) -> list[tf.Operation]:
 
 
 def user_line(op: tf.Operation) -> str:
-    """Returns the innermost line of the user's that created an operation."""
+    """Returns "file:line" of the innermost user code that created an operation.
+
+    Returns "an unknown line" if the operation's stack trace has no user code.
+    """
     for frame in reversed(list(op.traceback or ())):
         if owner_of_file(frame.filename) is Owner.USER:
             return f"{frame.filename}:{frame.lineno}"

@@ -1,4 +1,4 @@
-"""Tells the user's code from that of Keras, TensorFlow, tfdist and Python."""
+"""Distinguishes the user's code from that of Keras, TensorFlow, tfdist and Python."""
 
 from __future__ import annotations
 
@@ -34,14 +34,17 @@ _OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def owner_of_module(name: str) -> Owner:
-    """Returns whose module has this name; Python's own count as the user's."""
+    """Returns the owner of the module with this name.
+
+    Modules of Python's standard library count as the user's.
+    """
     package, _, submodule = name.partition(".")
     return _PACKAGES.get(package, Owner.USER) if submodule else Owner.USER
 
 
 @functools.cache
 def owner_of_file(path: str) -> Owner:
-    """Returns whose file this is, for stack traces, which have no module names."""
+    """Returns the owner of a source file. Stack traces give only paths, not module names."""
     if path.startswith(_OWN_FOLDER):
         return Owner.TFDIST
     for folder, owner in _FOLDERS.items():

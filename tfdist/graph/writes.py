@@ -26,7 +26,7 @@ class Write(NamedTuple):
 
     Attributes:
         op: The operation.
-        handle: That of the variable.
+        handle: The handle of the variable.
         adds: Whether it adds to the old value.
         replaces: Whether it replaces the whole value, in every run of the graph.
         sources: The variables that decide what it adds or assigns, and whether it runs.
@@ -79,7 +79,7 @@ def find_writes(operations: Sequence[tf.Operation]) -> list[Write]:
 
 
 def added_value(op: tf.Operation) -> tf.Tensor | None:
-    """Returns what an operation adds to its variable or subtracts; None if it does neither."""
+    """Returns the tensor that an operation adds to or subtracts from a variable; else None."""
     if op.type in _ADDITIONS:
         return op.inputs[-1]
     if op.type != "AssignVariableOp":
@@ -94,7 +94,10 @@ def added_value(op: tf.Operation) -> tf.Tensor | None:
 
 
 class _Walk:
-    """Follows the values of variables through one graph. A handle's source is its own variable."""
+    """Finds the writes in one graph, by tracking which variables each tensor depends on.
+
+    Those variables are the tensor's sources. The source of a handle is the variable it refers to.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,8 @@
-"""Optimizer slots that only some ranks hold, and that are empty on the others."""
+"""Optimizer slots that only some ranks hold, and that are empty on all other ranks.
+
+Here a shard is the slots of one weight, such as its two Adam moments. The ranks that keep and
+update a shard are its holders. `ShardStore` chooses the holders, and copies slots between ranks.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from tfdist.state.placement import Owned, PER_RANK, REPLICATED
 Slots: TypeAlias = list[tf.Variable]
 """The slots that one optimizer has for one weight."""
 UNSHARDED = (1, -1)
-"""The role outside of `fit`: every rank holds the state, and whichever is rank 0 sends."""
+"""The value of `role_of` outside of `fit`: every rank holds the slots, and rank 0 is the sender."""
 
 
 class _ShardInfo(Record):
@@ -28,7 +32,11 @@ class _ShardInfo(Record):
 
 
 class Redundant(Owned):
-    """Held by the ranks on which it is not empty, so that a snapshot also restores who holds it."""
+    """The placement of a slot that several ranks hold.
+
+    There is no list of holders: a rank holds the slot if its copy is not empty. So restoring the
+    slot from a snapshot also restores which ranks hold it.
+    """
 
     def __init__(
         self, slot: tf.Variable, role: tf.Variable, is_by_host: Callable[[], bool]
@@ -46,10 +54,10 @@ class Redundant(Owned):
         return _has_values(self._copy)
 
     def mark_per_host(self) -> None:
-        """Does nothing: the shard store knows whether hosts differ."""
+        """Does nothing: `ShardStore` already tracks whether each host has different slot values."""
 
     def equalize_hosts(self, variable: tf.Variable, group: ProcessGroup) -> None:
-        """Does nothing: the shard store equalizes hosts when it replicates the slots."""
+        """Does nothing: `ShardStore.replicate_slots` gives all hosts the same slot values."""
 
     def local_range(self, variable: tf.Variable) -> range:
         # `model.save` may have filled the slot with another host's values, which do not count as
@@ -63,14 +71,21 @@ class Redundant(Owned):
 
 
 def role_of(shard: Slots) -> tf.Variable:
-    """Returns a variable of two flags: this rank holds the shard, and it sends the new weight."""
+    """Returns the variable with this rank's role for a shard, and creates it on first use.
+
+    The variable has two flags: whether this rank holds the shard, and whether this rank sends the
+    updated weight to the other ranks.
+    """
     if not _ShardInfo.role.is_set(shard[0]):
         _ShardInfo(shard[0]).role = host_variable(UNSHARDED, tf.int64)
     return _ShardInfo(shard[0]).role
 
 
 def set_holders(shard: Slots, holders: Sequence[int], rank: int) -> None:
-    """Sets this rank's role, and frees the slots unless it is a holder. The first holder sends."""
+    """Sets this rank's role for a shard, and frees the slots unless this rank is in `holders`.
+
+    The first rank in `holders` is the one that sends the updated weight.
+    """
     role_of(shard).assign([int(rank in holders), int(rank == holders[0])])
     if rank not in holders:
         free(shard)

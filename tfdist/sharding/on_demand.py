@@ -1,4 +1,4 @@
-"""Gathers sharded optimizer state one variable at a time, as a rank that saves it reads it."""
+"""Lets a rank that saves a model read sharded optimizer state, one variable at a time."""
 
 import contextlib
 import functools
@@ -34,9 +34,10 @@ class OnDemandState:
 
     @contextlib.contextmanager
     def readable(self) -> Iterator[None]:
-        """Returns a context in which the slots can be read; nested in another, it does nothing.
+        """Returns a context in which any rank can read the slots. A nested context does nothing.
 
-        This is a collective: every rank must enter it. All leave once the last has finished.
+        This is a collective: every rank must enter it. No rank leaves the context until all ranks
+        have finished reading.
         """
         if not self._slots:
             yield
@@ -63,7 +64,10 @@ class OnDemandState:
         return self._last[index]
 
     def _round(self, wanted: int) -> bool:
-        """Returns whether any rank has needed a slot."""
+        """Tells all ranks which slot this rank wants, and takes part in sending the wanted slots.
+
+        Returns False if every rank has passed `_DONE`, and otherwise True.
+        """
         self._last = {}
         self._is_broken = True
         purpose = "serve optimizer state to the ranks that save"

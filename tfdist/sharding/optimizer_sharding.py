@@ -56,7 +56,7 @@ _Result = TypeVar("_Result")
 
 
 class _OwnerInfo(Record):
-    """The rank that updates a variable, for each way of sharding."""
+    """The rank that updates a variable, keyed by whether variables may be split by rows."""
 
     owners = Field[dict[object, int]]()
 
@@ -68,9 +68,10 @@ class OptimizerSharding(PartitionedUpdater):
     variables, and all gather the new values. That sends as many bytes as an all-reduce. After
     `fit`, all ranks gather the optimizer state in host memory, so that any can save the model.
 
-    A variable that is larger than a rank's fair share is split by rows, if the optimizer is
-    elementwise, or needs only norms, which the ranks then add up. Each group of ranks shards all
-    variables in the same way; an owner is a rank's `group_rank`.
+    A variable that is larger than the average number of bytes per rank is split by rows. That
+    requires an optimizer that is elementwise, or that needs only norms besides, which the ranks
+    then compute together. Each group of ranks shards all variables in the same way; an owner is a
+    rank's `group_rank`.
 
     Reference:
         Rajbhandari et al. 2019, arXiv 1910.02054, section 5.1. There each rank owns a slice of all
@@ -94,7 +95,8 @@ class OptimizerSharding(PartitionedUpdater):
     def owners(self, variables: Sequence[tf.Variable]) -> list[int]:
         """Returns the group rank that updates each variable, or `SPLIT_BY_ROWS`.
 
-        Each rank updates its shard of a sharded one.
+        For a variable that is itself sharded, such as a large embedding table, the result is this
+        rank's group rank, since each rank updates its shard.
         """
         # The thread of a replica has no call, as when SpecTrain predicts weights.
         running = current_call() or self._runner.context.step
@@ -120,7 +122,7 @@ class OptimizerSharding(PartitionedUpdater):
             }
 
     def _can_split(self, model: keras.Model) -> bool:
-        """Returns whether a model's optimizer can update some rows of a variable."""
+        """Returns whether a model's optimizer can update only some rows of a variable."""
         optimizer = getattr(model, "optimizer", None)
         # Eagerly, some of Keras's assignments compare shapes.
         if optimizer is None or model.run_eagerly:
@@ -188,7 +190,7 @@ class OptimizerSharding(PartitionedUpdater):
         return [totals[index] for index in own_indices]
 
     def _needs_slices(self, gradient: Gradient) -> bool:
-        """Returns whether a gradient is sparse, and a dense one would give another update.
+        """Returns whether a gradient is sparse, and making it dense would change the update.
 
         An optimizer may square each slice, and LARS applies no trust ratio or decay to slices.
         """
@@ -211,9 +213,9 @@ class OptimizerSharding(PartitionedUpdater):
     def clip(self, pairs: Pairs, clip: Clip) -> list[Gradient]:
         """Clips this rank's part of each gradient as the full gradient would be clipped.
 
-        `clip` sees the elements that other ranks hold as a single one, their norm. That leaves
-        the norm of each gradient unchanged, and so the global norm. The result for a variable
-        that another rank owns is a placeholder.
+        The function `clip` receives this rank's elements plus one more: the norm of the elements on
+        the other ranks. So each gradient keeps its full norm, and the global norm is right too. The
+        result for a variable that another rank owns is a placeholder.
 
         This is a collective: every rank must call it.
         """
@@ -238,9 +240,10 @@ class OptimizerSharding(PartitionedUpdater):
         return clipped
 
     def _own_parts(self, pairs: Pairs) -> dict[int, tf.Tensor]:
-        """Returns by index what this rank updates of the gradients that ranks hold in parts.
+        """Returns this rank's part of each gradient, keyed by the index in `pairs`.
 
-        That is the full gradient, some rows, or an empty vector.
+        A part is the full gradient, some rows, or an empty vector if another rank owns the
+        variable. Sparse gradients and those of sharded variables are left out.
         """
         parts = {}
         owners = self.owners([variable for _, variable in pairs])
@@ -257,7 +260,10 @@ class OptimizerSharding(PartitionedUpdater):
         return parts
 
     def _gather_squares(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-        """Returns squared norms by rank and tensor. Every rank must call this collective."""
+        """Returns a matrix of squared norms, with a row for each rank and a column for each tensor.
+
+        This is a collective: every rank must call it.
+        """
         dtype = tf.float64 if any(tensor.dtype == tf.float64 for tensor in tensors) else tf.float32
         with tf.device(self._group.device):
             squares = 2 * tf.stack([tf.nn.l2_loss(tf.cast(tensor, dtype)) for tensor in tensors])
@@ -299,7 +305,8 @@ class OptimizerSharding(PartitionedUpdater):
     def select(self, optimizer: keras.optimizers.Optimizer, pairs: Pairs) -> Pairs:
         """Returns the pairs that this rank updates.
 
-        A variable that is split by rows has only this rank's until `publish`.
+        A variable that is split by rows is cut down to this rank's rows, until `publish` restores
+        the full value.
         """
         with tf.init_scope():
             check_slots(optimizer)
@@ -351,7 +358,11 @@ class OptimizerSharding(PartitionedUpdater):
             self.release(optimizer)
 
     def _broadcast_loaded_state(self, model: keras.Model) -> None:
-        """Sends the owners any state that rank 0 alone has loaded, before rank 0 releases it."""
+        """Broadcasts rank 0's optimizer state if it differs between ranks.
+
+        That happens if only rank 0 has loaded a checkpoint. The owners must receive the state
+        before rank 0 frees the slots that it does not own.
+        """
         slots = replicated([slot for slot, _ in self._held(model.optimizer)])
         checksums = self._group.all_gather_stacked(
             np.array([len(slots), checksum(slots)]), "fit: compare optimizer state"
@@ -374,7 +385,11 @@ def _unsharded(variables: Sequence[tf.Variable]) -> list[tf.Variable]:
 def _layer_groups(
     variables: Sequence[tf.Variable], model: keras.Model | None
 ) -> list[list[tf.Variable]]:
-    """Groups the variables that share an owner: a matrix, and the next vectors of its layer."""
+    """Groups the variables that must have the same owner.
+
+    A group is typically a matrix and the vectors that follow it in its layer, such as a kernel and
+    its bias.
+    """
     groups = list[list[tf.Variable]]()
     last = dict[str, list[tf.Variable]]()
     # An optimizer may have only some of the variables, and another one the rest.

@@ -1,4 +1,7 @@
-"""Optimizer sharding on a redundant store: two ranks hold and update each shard."""
+"""Optimizer sharding that survives a lost rank: two ranks hold and update each shard.
+
+Here a shard is the optimizer state of one weight, and those two ranks are its holders.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +34,12 @@ _Result = TypeVar("_Result")
 
 
 class RedundantSharding(Updater, Recoverable):
-    """Updates each weight on the ranks to which the shard store has given its optimizer state.
+    """Updates each weight on the ranks that hold its optimizer state, as `ShardStore` assigns them.
 
     In a step, gradients are all-reduced, and the holders of a weight's state update it. Then the
-    new weights are all-reduced: one holder contributes them, and all other ranks zeros. The graph
-    reads who holds what from variables, so nothing is traced or compiled when the store moves
-    shards. `OptimizerSharding` sends less, but its owners are constants of the graph.
+    new weights are all-reduced: one holder contributes them, and all other ranks contribute zeros.
+    The graph reads from variables which shards this rank holds, so moving shards needs no new trace
+    or compilation. `OptimizerSharding` sends less, but its owners are constants of the graph.
     """
 
     has_local_state = False
@@ -102,7 +105,11 @@ class RedundantSharding(Updater, Recoverable):
     def _mean_over_peers(
         self, weights: Sequence[tf.Variable], shards: Mapping[int, Slots]
     ) -> list[tf.Tensor]:
-        """Averages each weight over its holders in a local step; without one it stays as it is."""
+        """Returns the mean of each weight over its holders, for a local step.
+
+        Only the ranks that take the step together count. A weight that none of them holds keeps its
+        current value.
+        """
         with outside_xla():
             has_float64 = any(weight.dtype == tf.float64 for weight in weights)
             dtype = tf.float64 if has_float64 else tf.float32
@@ -202,7 +209,7 @@ class RedundantSharding(Updater, Recoverable):
     def _gather(
         self, optimizer: keras.optimizers.Optimizer | None, *, equalizes: bool = False
     ) -> list[Slots]:
-        """Gives every rank the shards that were released, and returns them."""
+        """Copies to every rank the shards that only their holders have, and returns the shards."""
         shards = _shards_of(optimizer)
         released = [shard for shard in shards if placement_of(shard[0]) is not REPLICATED]
         self._store.replicate_slots(released, equalizes=equalizes)
@@ -215,7 +222,11 @@ def _update_if_held(
     apply: Callable[[Pairs], object],
     replica: tf.Tensor,
 ) -> tf.Tensor:
-    """Returns this rank's term of the new weight."""
+    """Updates a weight if this rank holds its optimizer state.
+
+    Returns this rank's input to the all-reduce: the new weight on the one holder that sends it, and
+    zeros on all other ranks.
+    """
     with tf.device("CPU:0"):
         holds, sends = tf.unstack(role_of(shard).read_value())
         is_holder = holds > 0
@@ -236,7 +247,10 @@ def _by_weight(inner: keras.optimizers.Optimizer) -> dict[int, Slots]:
 
 
 def _shards_of(optimizer: keras.optimizers.Optimizer | None) -> list[Slots]:
-    """Returns the slots by weight. The state of wrappers, such as K-FAC, stays replicated."""
+    """Returns a list of slots for each weight.
+
+    The state of an optimizer that wraps another, such as K-FAC, is left out and stays replicated.
+    """
     shards: list[Slots] = []
     for inner in leaves(optimizer):
         shards.extend(_by_weight(inner).values())

@@ -1,4 +1,7 @@
-"""The shard store: finds shards on the ranks, keeps copies of them, and moves them."""
+"""Finds the ranks that hold each shard of the weights or optimizer state, and moves shards.
+
+A rank that has a shard is called a holder of that shard.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ from tfdist.step.runner import StepRunner
 
 
 class _Holding(NamedTuple):
-    """What one rank has of a split variable."""
+    """One rank's report of the parts of a sharded variable that it has."""
 
     shard: list[int]  # start and stop in the flattened variable
     backup: list[int]
@@ -88,15 +91,15 @@ class ShardStore:
 
     Scripts save, inspect and load weights on one rank alone. So `gather`, `keep_all` and `scatter`
     are requests, not collectives: the other ranks serve them in their next barrier, or when they
-    exit (elastic ranks only if `is_needed_at_exit`). Of the values that a script assigns, those of
-    rank 0 count.
+    exit (elastic ranks only if `is_needed_at_exit`). If ranks assign different values to a
+    variable, rank 0's value is used.
 
-    Failures: without redundancy, a lost rank ends the job. With it, moves run within
+    Failures: without redundancy, a lost rank ends the job. With redundancy, moves run within
     `StepRunner.commit`, which undoes and repeats them among the remaining ranks. Each move changes
-    the shards before its last collective, so once any rank has committed it, all have their new
-    shards. Steps and moves are undone from the state store's snapshot, which includes shards and
-    backups. Moves change no replicated variable, so they pass `commit` an empty list. If every copy
-    of a shard is lost, all ranks raise `StateLostError`.
+    the shards before its last collective, so once any rank has committed the move, all ranks have
+    their new shards. Steps and moves are undone from the state store's snapshot, which includes
+    shards and backups. Moves change no replicated variable, so they pass `commit` an empty list. If
+    every copy of a shard is lost, all ranks raise `StateLostError`.
 
     Args:
         runner: Supplies the process group and `commit`.
@@ -104,7 +107,8 @@ class ShardStore:
         groups: Disjoint groups of ranks, each of which holds all shards in a layout that never
             changes. Without groups, shards may move among all ranks.
         redundancy: How many ranks hold each shard, on different hosts if possible.
-        per_host: Whether hosts update their slots independently, so that each needs a holder.
+        per_host: Whether hosts update their slots independently, so that each host needs a holder
+            of every slot.
 
     Attributes:
         is_fixed: Whether there are `groups`. Shards then have static shapes, and steps need no
@@ -161,7 +165,7 @@ class ShardStore:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this rank cannot reach the other holders yet."""
+        """Whether this rank is a new worker that is not yet connected to the other ranks."""
         return self._group.is_joining
 
     @property
@@ -172,7 +176,7 @@ class ShardStore:
     # Registering split variables.
 
     def register(self, variables: Sequence[ShardedPlacement]) -> None:
-        """Gives new variables the numbers by which requests name them.
+        """Gives each new variable a number, by which ranks refer to it in their requests.
 
         This is a collective: every rank must call it with the same variables.
         """
@@ -236,10 +240,10 @@ class ShardStore:
                     sharded.drop_whole()
 
     def scatter(self, variables: Sequence[ShardedPlacement], *, keeps_full: bool = False) -> None:
-        """Replaces the shards by what rank 0 has assigned; sends nothing if it has not.
+        """Overwrites the shards of the variables to which rank 0 has assigned a new value.
 
-        The other ranks receive their shards in the barrier that must follow. Full values are
-        freed, unless `keeps_full`.
+        If rank 0 has assigned nothing, nothing is sent. The other ranks receive their shards in the
+        barrier that must follow. Full values are freed, unless `keeps_full`.
         """
         changed = []
         for sharded in variables:
@@ -266,7 +270,10 @@ class ShardStore:
         *,
         keeps_full: bool,
     ) -> None:
-        """Makes the shards of a step current, and invalidates the copies of those that it writes.
+        """Brings the shards of the `used` variables up to date before a step.
+
+        If shards can move, this also discards the full values and backups of the `written`
+        variables, which the step will make stale.
 
         Every rank must call it just before the step's barrier.
         """
@@ -289,7 +296,7 @@ class ShardStore:
         self.back_up(variables)
 
     def _move(self, variables: Sequence[ShardedPlacement], *, keeps_full: bool = False) -> None:
-        """Moves shards one variable at a time, which bounds the memory that it takes."""
+        """Moves shards to their assigned ranks, one variable at a time to limit the memory use."""
         for sharded, holdings in self._locate(variables).items():
             if holdings[0].is_changed:
                 self._move_assigned(sharded, holdings, keeps_full=keeps_full)
@@ -321,7 +328,11 @@ class ShardStore:
     # Reading their full values.
 
     def gather(self, sharded: ShardedPlacement) -> np.ndarray:
-        """Returns the full value of a variable. Any ranks may ask, for any variables."""
+        """Returns the full value of a variable.
+
+        This is not a collective: one rank alone may call it, and ranks may ask for different
+        variables.
+        """
         if self.fit_thread not in (None, threading.current_thread()) and not in_replica():
             raise UsageError(
                 "During `fit`, another thread cannot read a sharded variable, for example in a "
@@ -337,9 +348,10 @@ class ShardStore:
         return received.pop().reshape(sharded.shape)
 
     def keep_all(self) -> None:
-        """Keeps full values in temporary files, so that this rank can read them without others.
+        """Gathers the full value of every variable, and keeps the values in a temporary file.
 
-        A file is dropped when a step changes its variable.
+        This rank can then read the variables without help from other ranks. A kept value is dropped
+        when a step changes its variable.
         """
         self._keep([sharded for sharded in self.variables if sharded.variable() is not None])
 
@@ -433,7 +445,9 @@ class ShardStore:
     def replayable(
         self, step: Callable[[], object], trained: Callable[[], Collection[ShardedPlacement]] | None
     ) -> Callable[[], object]:
-        """Wraps a step, so that each attempt first moves the shards and finally backs them up.
+        """Wraps a step so that it can be repeated after a rank is lost.
+
+        Each attempt moves the shards to the current ranks, runs the step, and backs up the shards.
 
         This is a collective: every rank must call it before the step's snapshot.
 
@@ -472,7 +486,10 @@ class ShardStore:
         return attempt
 
     def _unshard_all_but(self, trained: Collection[ShardedPlacement]) -> None:
-        """Unshards, until their next use, the variables that a joining worker may not know."""
+        """Unshards all variables except `trained`, until their next use.
+
+        A joining worker may not have created those variables.
+        """
         others = [sharded for sharded in self.variables if sharded not in trained]
         self._keep(others)
         self._group.barrier(lambda: "admit workers")
@@ -481,7 +498,9 @@ class ShardStore:
             self._unregister(sharded)
 
     def admit(self, trained: Sequence[ShardedPlacement]) -> None:
-        """Renumbers the variables, and sends joining workers full values for their callbacks.
+        """Renumbers the variables, and sends their full values to the joining workers.
+
+        The callbacks of those workers may read the values.
 
         This is a collective: every rank must call it, the joining workers too.
         """
@@ -515,9 +534,10 @@ class ShardStore:
     # Slots.
 
     def add_slots(self, shards: Sequence[Slots]) -> None:
-        """Assigns holders to slots that every rank has, and frees them on the other ranks.
+        """Chooses the ranks that will hold each weight's slots, and frees the slots elsewhere.
 
-        It sends nothing: every rank computes the same assignment.
+        Every rank must have the slots at first. Nothing is sent, since every rank computes the same
+        assignment.
         """
         if not shards:
             return
@@ -566,7 +586,10 @@ class ShardStore:
         self._slots_assigned_for = world
 
     def replicate_slots(self, shards: Sequence[Slots], *, equalizes: bool = False) -> None:
-        """Gives every rank all slots. If `equalizes`, hosts give up values of their own.
+        """Gives every rank a copy of all slots.
+
+        With `per_host`, the values of a slot may differ between hosts. If `equalizes` is set, all
+        hosts then take the values of the lowest rank that holds the slot.
 
         This is a collective: every rank must call it.
         """
@@ -585,7 +608,11 @@ class ShardStore:
             self._runner.commit(replicate, list)
 
     def _differs_by_host(self) -> bool:
-        """Returns whether hosts keep their own slots. Once ranks change, all take the first's."""
+        """Returns whether slot values may differ between hosts.
+
+        That needs `per_host`, and ends when the set of ranks changes: all hosts then take the
+        values of the lowest rank that holds each slot.
+        """
         return self._per_host and self._slots_assigned_for is self._world
 
     def _plan_slots(
@@ -628,7 +655,7 @@ class ShardStore:
     ) -> dict[ShardedPlacement, list[_Holding]]:
         """Returns what each rank has of each variable.
 
-        It has no barrier, since requests are served within one.
+        This method must not enter a barrier, since it also runs while a barrier serves requests.
         """
         own = json.dumps([_holding_of(sharded) for sharded in variables])
         reports = [json.loads(text) for text in self._coordinator.gather_texts(own)]
@@ -642,8 +669,9 @@ class ShardStore:
     ) -> np.ndarray:
         """Returns the elements of a variable that this rank wants.
 
-        They come from what rank 0 has assigned, else from shards and backups, else from a full
-        value that some rank has kept.
+        If rank 0 has assigned a new value, the elements come from that value. Otherwise they come
+        from the shards and backups or, if those are incomplete, from a full value that some rank
+        has kept.
         """
         sources = _shard_sources(sharded, holdings)
         elements = _all_elements(sharded)
@@ -711,7 +739,11 @@ def _holding_of(sharded: ShardedPlacement) -> _Holding:
 
 
 def _shard_sources(sharded: ShardedPlacement, holdings: Sequence[_Holding]) -> list[_Source]:
-    """Returns a source for each shard that is left: its first holder, or else its backup."""
+    """Returns the rank to read from for each shard of a variable that still exists.
+
+    That is the lowest rank that holds the shard or, if no rank does, a rank that has its backup. A
+    shard with neither is left out.
+    """
     sources: dict[range, _Source] = {}
     for rank, holding in enumerate(holdings):
         span = range(*holding.shard)

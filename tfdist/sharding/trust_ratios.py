@@ -1,4 +1,8 @@
-"""Lamb and LARS on variables that are split by rows, whose norms are summed over the ranks."""
+"""Runs Lamb and LARS on variables whose rows are divided among the ranks.
+
+Both optimizers scale an update by a trust ratio, which is a quotient of two norms. Those norms must
+cover the rows of all ranks.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +49,11 @@ def lars_on_rows(
 def lamb_on_rows(
     optimizer: keras.optimizers.Optimizer, pairs: Pairs, full_norms: FullNorms
 ) -> Iterator[None]:
-    """Repeats the last step of Lamb's update in this context, with the full norms.
+    """Corrects the weights after a Lamb update that runs in this context.
 
-    Keras updates the moments, but takes the trust ratio from this rank's rows alone. Only the first
-    device's weights are corrected, since those are published.
+    Keras computes the trust ratio from this rank's rows alone. So on exit, the new weights are
+    computed again from the updated moments, with the norms of the full tensors. Only the first
+    device's weights are corrected, since those are sent to the other ranks.
 
     This is a collective: every rank must enter it.
     """

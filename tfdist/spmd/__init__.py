@@ -14,6 +14,9 @@ traced graph ──► propagation ──► scheduling ──► builder ──
                  from `rules`    values         the collectives of `resharding`
 ```
 
+The result of propagation and scheduling is called the plan: the operations to run, and how each
+tensor is divided among the replicas.
+
 Start with `placement`, then `signature` and `propagation`. Propagation and scheduling are pure and
 see no shard sizes, so all ranks arrive at the same collectives. The passes depend on neither Keras
 nor the process group; `tfdist.step.global_batch` connects them to both.

@@ -1,4 +1,7 @@
-"""Builds the TensorFlow operations of a plan for this rank's replicas.
+"""Builds the partitioned graph that this rank's replicas run.
+
+The input is a `Plan`, which lists the operations to run (nodes), and says how each tensor is
+divided among the replicas.
 
 Each node is built for all local replicas before the next node, since a collective needs the tensors
 of all of them at once.
@@ -163,7 +166,11 @@ class Builder:
         return _transposed(self._resharder.map(draw, *inputs))
 
     def _own_seed(self, value: Value, varied: dict[Node, list[Locals]]) -> Locals:
-        """Recomputes a value that derives from a seed, adding each replica's offset to the seed."""
+        """Returns a different version of a seed-derived value for each local replica.
+
+        The value is recomputed from its seed, after the replica's offset is added to that seed. A
+        constant, or a value that derives from no seed, is returned unchanged.
+        """
         source = value.seed_source
         if source is None or value.is_folded:
             return self.scope.get(value, REPLICATED)
@@ -182,7 +189,7 @@ class Builder:
     def _shared_draw(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
         """Draws the same random numbers on all replicas.
 
-        One seed is broadcast in each step, which is less to send than the numbers.
+        Each step broadcasts one seed, which is cheaper than broadcasting the numbers.
         """
         seeds = {name: node.op.get_attr(name) for name in ("seed", "seed2")}
         if self._shared_seeds is None:
@@ -295,7 +302,10 @@ class Builder:
         return outputs
 
     def _control_flow(self, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-        """Builds a loop or branch for each replica, or one for all local replicas if `is_joint`."""
+        """Builds a copy of a loop or branch for each local replica.
+
+        If `node.is_joint` is set, a single loop or branch serves all local replicas instead.
+        """
         # Convert captured values outside the loop, so that each is gathered only once.
         for value, placement in node.captured:
             self.scope.get(value, placement)

@@ -1,4 +1,7 @@
-"""Places tensor lists and optionals, the containers that carry values through loops and branches.
+"""Chooses placements for tensor lists and optionals.
+
+These containers carry values through loops and branches. A placement says how a tensor is divided
+among the replicas, such as sharded or replicated.
 
 A container cannot be gathered. Each replica's container holds that replica's local tensors, and
 `Value.element` describes them. The first write decides the placement of the elements, and later
@@ -86,7 +89,10 @@ def _length(node: Node) -> Dim:
 
 
 def _relax_declared_shapes(node: Node) -> None:
-    """Lets a list accept shards, even if it was created with a constant for the batch size."""
+    """Makes the sharded axis unknown (-1) in the element shapes that a list was created with.
+
+    Otherwise a list that was created with a constant batch size would reject a shard.
+    """
     result = node.outputs[0]
     if node.inputs:
         result.declared_shapes |= node.inputs[0].declared_shapes
@@ -105,7 +111,10 @@ def _holds_local_tensors(value: Value) -> bool:
 
 
 def _without_batch_sizes(shape: Value, batches: Sequence[Batch]) -> Value:
-    """Returns an element shape that fits both global tensors and shards."""
+    """Returns a list's element shape with -1 for each length that may depend on the batch size.
+
+    Both global tensors and shards fit that shape.
+    """
     if shape.contents is None:
         return Value(shape.dtype, (), contents=np.array(-1, object))
     contents = shape.contents.copy()

@@ -32,7 +32,7 @@ def is_random(op_type: str) -> bool:
 
 
 def is_assigned(op: tf.Operation) -> bool:
-    """Returns whether an operation's results enter an assignment to a variable in its graph."""
+    """Returns whether an operation's results flow into a variable assignment in the same graph."""
     visited = {op}
     pending = [op]
     while pending:
@@ -66,7 +66,7 @@ def is_logging(op: tf.Operation) -> bool:
 
 
 def logged_only(graph: tf.Graph, operations: list[tf.Operation]) -> set[tf.Operation]:
-    """Returns the operations on which no output or side effect depends, other than logging.
+    """Returns the operations that only log, or whose results are only logged or unused.
 
     `operations` lists the graph's operations in program order. The result is empty if the graph
     logs nothing.
@@ -84,7 +84,7 @@ def logged_only(graph: tf.Graph, operations: list[tf.Operation]) -> set[tf.Opera
 
 
 def _only_logs(op: tf.Operation) -> bool:
-    """Returns whether an operation logs, or is a branch without any other side effect."""
+    """Returns whether an operation logs, or is an `If` whose only side effect is logging."""
     if op.type != "If" or not all(called_graphs(op)):
         return is_logging(op)
     inner = [other for graph in called_graphs(op) for other in graph.get_operations()]
@@ -93,7 +93,7 @@ def _only_logs(op: tf.Operation) -> bool:
 
 
 def only_orders(op: tf.Operation) -> bool:
-    """Returns whether an operation's result only delays other operations, and its value is unused.
+    """Returns whether an operation's result is used only to delay other operations.
 
     `tf.recompute_grad` delays its recomputation in this way: it takes one element of the gradient,
     and compares that element with itself.

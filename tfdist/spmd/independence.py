@@ -3,10 +3,10 @@
 Such a function is called independent: its result for a shard is that shard of its result for the
 whole batch. `x / 255` is independent, and `x - tf.reduce_mean(x)` is not.
 
-The proof plans the function as the partitioner would, and requires two things of the plan. No
-tensor may be converted to another placement. And since `tf.shape` in the unchanged function returns
-the size of the shard, the batch size may be used only where the plan would scale it to the shard
-anyway.
+The proof asks the partitioner for its plan: how it would run each operation on shards. That plan
+must meet two conditions. First, no tensor may need a conversion, such as a gather or an all-reduce.
+Second, the batch size may be used only where the plan would replace it by the shard's size anyway,
+because `tf.shape` in the unchanged function returns the shard's size.
 """
 
 import contextlib
@@ -45,7 +45,7 @@ _MAX_RANK = 6
 def for_any_batch_size(
     function: Callable[..., object], samples: Sequence[tf.Tensor]
 ) -> tf.types.experimental.PolymorphicFunction:
-    """Returns a `tf.function` of tensors like `samples`, with a first axis of unknown length."""
+    """Wraps a function in a `tf.function` that takes tensors like `samples`, of any batch size."""
     signature = [tf.TensorSpec([None, *tensor.shape[1:]], tensor.dtype) for tensor in samples]
     # TensorFlow counts how often the functions of one code object are traced, and would warn of
     # retracing.
@@ -56,9 +56,9 @@ def for_any_batch_size(
 def why_not_independent(graph: tf.Graph, *, has_own_seeds: bool = False) -> str:
     """Returns why a function may not be independent; "" if it is proved to be.
 
-    Every argument that is not a scalar must have the samples on axis 0. The function must be pure,
-    except that it may draw random numbers if `has_own_seeds` says that each shard has different
-    seeds.
+    Every argument that is not a scalar must have the samples on axis 0. The function must have no
+    side effects. It may draw random numbers only if `has_own_seeds` is set, which means that each
+    shard has different seeds.
     """
     arguments = _arguments(graph)
     if any(tensor.dtype == tf.variant for tensor in arguments):
@@ -113,7 +113,9 @@ def counts_samples(value: Value) -> bool:
 
 
 def apply_to_shard(op: tf.Operation, inputs: list[Value]) -> list[Value] | None:
-    """Describes an operation's outputs when it runs on a shard; None if it may need the batch.
+    """Returns a `Value` for each output of an operation that runs unchanged on a shard.
+
+    Returns None if the operation may need the whole batch.
 
     Each input must be sharded or replicated. A mean over the batch is returned as a partial sum.
     """
@@ -150,7 +152,10 @@ def apply_to_shard(op: tf.Operation, inputs: list[Value]) -> list[Value] | None:
 
 
 class _Analysis:
-    """Finds the operations that deviate: run unchanged on a shard, they would not follow the plan.
+    """Finds the operations that may give a wrong result if the function runs unchanged on a shard.
+
+    Such an operation is said to deviate from the plan. For example, a mean over the batch deviates,
+    since it would cover only the shard's samples.
 
     Args:
         graph: The function.
@@ -224,7 +229,11 @@ class _Analysis:
                 self._causes[value] = causes
 
     def _causes_of(self, node: Node) -> list[tf.Operation]:
-        """Returns the operations that make a node's outputs deviate: earlier ones, or its own."""
+        """Returns the operations that may make a node's outputs wrong on a shard.
+
+        These are the causes found for the node's inputs, and possibly the node's own operation. The
+        list is empty if the outputs are right.
+        """
         layout = node.layouts[0]
         uses = list(zip(node.inputs, layout.inputs, strict=True))
         if node.kind is Kind.OBSERVE:
@@ -299,8 +308,8 @@ def _needs_rebuilding(node: Node, layout: Layout) -> bool:
 def _misuses_batch_size(node: Node, layout: Layout) -> bool:
     """Returns whether an operation would be wrong if `tf.shape` returned the shard's size.
 
-    It is right only if the input elements that hold the batch size are exactly those that the
-    layout would scale to the shard, as in the target shape of a reshape.
+    The operation is right only if the batch size appears in its inputs exactly where the layout
+    would put the shard's size. An example is the first element of a reshape's target shape.
     """
     if node.op.type in _MEASURES:
         has_samples = any(isinstance(placement, Sharded) for placement in layout.inputs)
@@ -320,7 +329,7 @@ def _misuses_batch_size(node: Node, layout: Layout) -> bool:
 
 
 def _is_shape_arithmetic(node: Node) -> bool:
-    """Returns whether a node only computes on shapes, with outputs that track the batch size."""
+    """Returns whether a node only computes on shapes, without losing track of the batch size."""
     if not node.outputs or node.blocks or any(value.contents is None for value in node.outputs):
         return False
     if node.op.type in _MOVE_ELEMENTS or all(value.is_folded for value in node.outputs):

@@ -1,4 +1,4 @@
-"""Merges what is known of several values that flow into one tensor.
+"""Merges the descriptions of several values that flow into one tensor.
 
 That happens to the initial and the updated value of a loop variable, to the results of a
 conditional's branches, and to the elements of a list. The merged value needs one placement and one
@@ -30,7 +30,7 @@ def join(values: Sequence[Value]) -> Value:
     """Returns a value with a common placement, and with the facts that hold for all `values`.
 
     Raises:
-        NotPartitionableError: If they are lists whose elements have different placements.
+        NotPartitionableError: If the values are lists whose elements have different placements.
     """
     values = [value for value in values if not value.is_unused] or values
     first = values[0]

@@ -1,4 +1,7 @@
-"""Chooses how one operation runs, from its rule and the placements of its inputs."""
+"""Chooses an operation's layout: how its inputs and outputs are divided among the replicas.
+
+The choice follows from the operation's sharding rule and the current placements of its inputs.
+"""
 
 from collections.abc import Hashable, Sequence
 
@@ -21,7 +24,10 @@ from tfdist.spmd.signature import Layout, Signature
 
 
 def infer_shapes(signature: Signature, inputs: Sequence[Value], outputs: Sequence[Value]) -> None:
-    """Refines the outputs' shapes from a signature, above all to track the batch axis."""
+    """Adds to the outputs' shapes the lengths that a signature implies.
+
+    The main purpose is to record which output axis is the batch axis.
+    """
     lengths: dict[Hashable, Dim] = {}
     if signature.blocks is None:
         for labels, value in zip(signature.inputs, inputs, strict=False):
@@ -42,8 +48,9 @@ def sharded_layout(
 
     The first input that is sharded on a labeled axis decides the layout.
 
-    An operation that combines two batches proves that they have the same size, so they are merged.
-    That holds only if the operation `always_runs`, and not within a branch.
+    If an operation combines two batches elementwise, they must have the same size, so the batches
+    are merged (see `Batch.merge`). This is done only if `always_runs` is set, since an operation
+    within a branch may never run.
     """
     for index, value in enumerate(inputs):
         sharding = value.placement
@@ -67,7 +74,11 @@ def sharded_layout(
 
 
 def merge_batches(length: Dim, inputs: Sequence[Value], layout: Layout) -> None:
-    """Merges the batches of a layout's sharded inputs, since their sharded axes have one length."""
+    """Records that the batches of a layout's sharded inputs have the same size.
+
+    All sharded axes of the operation have the given `length`. So two batches are merged if their
+    axes have the same known number of rows per sample.
+    """
     if not isinstance(length, Multiple) or length.factor is None:
         return
     for value, placement in zip(inputs, layout.inputs, strict=True):
@@ -84,8 +95,8 @@ def linear_layout(
 
     That delays the all-reduce: for `a + b`, each replica adds its terms of `a` and `b`, and only
     the result is reduced. `groups` are the groups of inputs in which the operation is linear.
-    Unless `may_grow` is set, the result must be no larger than those inputs, since it would cost
-    more to reduce.
+    Unless `may_grow` is set, the result must be no larger than those inputs, since a larger result
+    would cost more to all-reduce.
     """
     # A result with a batch axis will soon be sharded, which needs the reduced sum anyway.
     if any(output.has_batch_axis for output in outputs):
@@ -113,8 +124,8 @@ def linear_layout(
 def can_hold_replicated(partial: Placement) -> bool:
     """Returns whether a replicated tensor can be added to a partial sum, as a term on replica 0.
 
-    That needs replica 0 to count in the sum, which it does only if it has samples. Replica 0 always
-    has samples of an input batch, but other batches may be empty.
+    A replica without samples is left out of the sum, so replica 0 must have samples. Replica 0
+    always has samples of an input batch, but other batches may be empty.
     """
     batch = batch_of(partial)
     return batch is None or batch.root.is_input
@@ -150,7 +161,10 @@ def keep_per_replica(layout: Layout, inputs: Sequence[Value]) -> None:
 
 
 def set_placement(value: Value, placement: Placement) -> None:
-    """Sets a placement, and describes a sharded axis as a multiple of its batch."""
+    """Sets a value's placement.
+
+    If the value is sharded, its shape now gives the sharded axis as a multiple of the batch size.
+    """
     value.placement = placement
     if isinstance(placement, Sharded) and value.shape is not None:
         shape = list(value.shape)

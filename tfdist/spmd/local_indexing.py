@@ -1,8 +1,9 @@
 """Builds the selections, lookups and scatters that `positions` has planned to run on shards.
 
 Positions count from the start of the global batch, so each replica subtracts the start of its shard
-before it indexes. A selection is the batch of rows that a mask selects. A replica that selects no
-rows computes on a dummy row; see `resharding`.
+before it indexes. A selection is the batch of rows that a mask selects. Many kernels fail on empty
+tensors, so a replica that selects no rows computes on a dummy: a stand-in row whose results are
+discarded.
 """
 
 from typing import cast
@@ -54,7 +55,10 @@ def select(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals
 
 
 def look_up(resharder: Resharder, node: Node, layout: Layout, inputs: list[Locals]) -> list[Locals]:
-    """Looks up each replica's positions in its own shard. For a selection, this is a collective."""
+    """Has each replica look up its positions in its shard of the indexed tensor.
+
+    If the positions are a selection, this is a collective, unless the result is only logged.
+    """
 
     def lookup(replica: int, table: tf.Tensor, indices: tf.Tensor, *axis: tf.Tensor) -> tf.Tensor:
         indices = _to_local(resharder, node, replica, indices, length_of(table))
@@ -101,7 +105,8 @@ def _to_local(
 ) -> tf.Tensor:
     """Converts global positions to positions within a replica's shard of `num_rows` rows.
 
-    If the positions are a selection, its dummy is dropped.
+    If the positions are a selection, a replica that has selected nothing gets an empty result
+    instead of its dummy position.
     """
     layout = node.layouts[0]
     index_input = INDEX_INPUTS[node.op.type]

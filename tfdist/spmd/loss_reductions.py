@@ -97,7 +97,7 @@ def classify_tensors(
 
 
 def _propagate(op: tf.Operation, inputs: list[Value | None]) -> list[Value] | None:
-    """Returns what the sharding rules know of an operation's outputs, if they apply."""
+    """Returns a `Value` for each output of an operation; None if the sharding rules cannot tell."""
     known = [value for value in inputs if value is not None]
     if len(known) < len(inputs):
         return None
@@ -181,7 +181,10 @@ def _from_batch_size(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
 
 
 def _after_reduction(op: tf.Operation, inputs: list[TensorKind]) -> TensorKind:
-    """Classifies an operation on a sum or a mean, which only linear operations preserve."""
+    """Classifies an operation that takes a sum or a mean over the samples.
+
+    The result is again a sum or a mean only if the operation is linear, and otherwise `UNKNOWN`.
+    """
     if not op.outputs or not op.outputs[0].dtype.is_floating:
         return UNKNOWN
     if op.type in _LINEAR_IN_FIRST_INPUT and set(inputs[1:]) <= {CONSTANT}:

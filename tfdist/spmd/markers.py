@@ -21,10 +21,14 @@ from tfdist.spmd.signature import Layout
 
 
 class Callback(Protocol):
-    """Python code that needs the replicas' tensors, so it runs in the builder, not when traced."""
+    """Python code that works on the tensors of the individual replicas.
+
+    Those tensors do not exist while the step is traced, so the code runs later, when the
+    partitioned graph is built.
+    """
 
     has_effect: bool
-    """Whether it runs even if nothing uses its outputs."""
+    """Whether the callback runs even if nothing uses its outputs."""
 
     def layout(self, inputs: Sequence[Value], outputs: Sequence[Value]) -> Layout:
         """Chooses the placements of its inputs and outputs."""
@@ -44,7 +48,7 @@ class Deferred(Marker):
 
 
 class Seed(Marker):
-    """Marks a seed that may differ between replicas, where each draws only for its own samples."""
+    """Marks a seed that each replica may vary when it draws random numbers for its shard only."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -75,7 +79,7 @@ class Replicated(Marker):
 def defer(
     callback: Callback, inputs: Sequence[tf.Tensor], outputs: Sequence[tf.TensorSpec] = ()
 ) -> list[tf.Tensor]:
-    """Has a callback run at this point of the program, and returns its outputs."""
+    """Inserts a callback at this point of the traced graph, and returns tensors for its outputs."""
     stand_ins = [tf.compat.v1.placeholder(spec.dtype, spec.shape) for spec in outputs]
     return mark([*inputs, *stand_ins], Deferred(callback, len(inputs)))[len(inputs) :]
 
@@ -93,7 +97,7 @@ def with_sharded_gradient(tensor: tf.Tensor) -> tf.Tensor:
 
 
 def replicated(tensor: tf.Tensor) -> tf.Tensor:
-    """Has a partial sum all-reduced at this point, and its gradient too.
+    """Marks a tensor and its gradient, so that a partial sum is all-reduced at this point.
 
     Otherwise each part that is later taken from the tensor would be reduced separately.
     """

@@ -1,4 +1,4 @@
-"""The view that a sharding rule has of an operation: its attributes, and facts about its inputs."""
+"""What a sharding rule can ask about an operation: its attributes, and facts about its inputs."""
 
 from collections.abc import Sequence
 from typing import cast

@@ -99,8 +99,8 @@ class Sharded:
 class Partial:
     """The global tensor is a reduction, such as the sum, of the replicas' tensors.
 
-    A replica that has no samples of `batch` has computed on a dummy sample, so its tensor is left
-    out. If `batch` is None, all replicas count.
+    A replica that has no samples of `batch` computes on a dummy (stand-in) sample, so its tensor is
+    left out of the reduction. If `batch` is None, the tensors of all replicas are included.
     """
 
     batch: Batch | None
@@ -109,7 +109,7 @@ class Partial:
 
 @dataclasses.dataclass(frozen=True)
 class PerReplica:
-    """Each replica has a value of its own, such as its batch normalization statistics."""
+    """Each replica has a different value, such as its batch normalization statistics."""
 
 
 Placement: TypeAlias = Replicated | Sharded | Partial | PerReplica
@@ -133,7 +133,7 @@ def is_known(dim: Dim) -> bool:
 
 
 def static_length(dim: Dim) -> int | None:
-    """Returns a length as a number, if it is static."""
+    """Returns a length as a number; None if it is not known before the graph runs."""
     if not isinstance(dim, Multiple):
         return dim
     size = dim.batch.root.size
@@ -143,7 +143,7 @@ def static_length(dim: Dim) -> int | None:
 
 
 def as_multiple(dim: Dim, batch: Batch) -> Multiple | None:
-    """Returns a length as a multiple of a batch's size, if it is known to be one."""
+    """Returns a length as a multiple of a batch's size; None if it is not known to be one."""
     if isinstance(dim, Multiple) and dim.batch == batch:
         return dim
     length = static_length(dim)
@@ -156,7 +156,7 @@ def as_multiple(dim: Dim, batch: Batch) -> Multiple | None:
 
 
 def factor_of(dim: Dim, batch: Batch) -> int | None:
-    """Returns a length divided by a batch's size, if that is a known integer."""
+    """Returns a length divided by a batch's size; None unless that is a known integer."""
     multiple = as_multiple(dim, batch)
     return None if multiple is None else multiple.factor
 
@@ -223,5 +223,8 @@ def divide(first: Dim, second: Dim) -> Dim:
 
 
 def most_specific(dims: Iterable[Dim]) -> Dim:
-    """Returns the most useful of several descriptions of one length."""
+    """Returns the most informative of several descriptions of the same length.
+
+    A `Multiple` is preferred to a number, and a number to None.
+    """
     return max(dims, key=lambda dim: (isinstance(dim, Multiple), is_known(dim)), default=None)

@@ -1,4 +1,7 @@
-"""Plans the partitioning of a graph, and reports what the plan costs."""
+"""Decides how a graph is divided among the replicas, and reports what that costs.
+
+The result is a `Plan`, from which `builder` creates the operations.
+"""
 
 import contextlib
 import dataclasses
@@ -121,9 +124,10 @@ class Plan:
 
     @property
     def constants(self) -> set[int]:
-        """The static lengths that are used with a batch axis, and so may be hard-coded batch sizes.
+        """The static lengths in the graph that may be hard-coded batch sizes.
 
-        For example, the result has 32 if the step adds noise of shape `[32, 100]` to its samples.
+        These are the lengths that are used together with a batch axis. For example, the set
+        contains 32 if the step adds noise of shape `[32, 100]` to its samples.
         """
         dims: list[Dim] = []
         for node in walk(self.block):
@@ -159,7 +163,7 @@ def plan_graph(
 
     Args:
         graph: The graph.
-        inputs: What the replicas have of each input, captures included.
+        inputs: A `Value` for each input, captures included, with its placement on the replicas.
         result_placement: Chooses the placement in which an output is returned.
         global_randomness: Whether random numbers are always drawn for the global batch.
         has_own_seeds: Whether the graph's seeds already differ between replicas.
@@ -213,7 +217,10 @@ def plan_graph(
 def place_without_collectives(
     op: tf.Operation, inputs: Sequence[Value], index: int
 ) -> Value | None:
-    """Describes an operation's output `index`; None if computing that output needs a collective."""
+    """Returns the `Value` of an operation's output number `index`.
+
+    Returns None if computing that output needs a collective, or cannot be partitioned.
+    """
     scheduler = Scheduler(global_randomness=False)
     try:
         block = Propagation([]).block_of_operation(op, inputs)

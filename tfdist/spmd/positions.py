@@ -28,7 +28,7 @@ _MAX_COMPARED_DEPTH = 6
 
 
 class SelectionError(Exception):
-    """A selection cannot stay sharded, so the graph must be planned without selections."""
+    """Raised if a selection cannot stay sharded. The graph is then planned without selections."""
 
 
 def select(node: Node, earlier: Sequence[Node], batches: list[Batch]) -> list[Value] | None:
@@ -36,6 +36,7 @@ def select(node: Node, earlier: Sequence[Node], batches: list[Batch]) -> list[Va
 
     If an `earlier` node has the same mask, this returns that node's outputs for reuse, and
     otherwise None. Scripts mask labels and logits separately, and both must get the same selection.
+    A node whose mask is not sharded on axis 0 is left unchanged.
     """
     (mask,) = node.inputs
     length = mask.shape[0] if mask.shape else None
@@ -99,7 +100,10 @@ def track(node: Node) -> None:
 
 
 def place_indexing(node: Node) -> bool:
-    """Places a lookup or scatter on shards if its positions are local; returns whether they are."""
+    """Makes a lookup or scatter run on shards if each replica's positions lie in its own shard.
+
+    Returns whether the node now runs on shards.
+    """
     kind = node.op.type
     if kind not in INDEX_INPUTS:
         return False
@@ -145,9 +149,10 @@ def place_indexing(node: Node) -> bool:
 def check_selections(node: Node) -> None:
     """Raises `SelectionError` for a node that cannot run on the shards of a selection.
 
-    There are three cases. Per-replica statistics might be those of a dummy row. A dynamic number of
-    rows per sample cannot be computed from an empty selection. And where a selection is combined
-    with an axis of another length, a shard of one row would be broadcast by mistake.
+    There are three cases. Per-replica statistics might come from the stand-in row of a replica that
+    has selected nothing. A dynamic number of rows per sample cannot be computed from an empty
+    selection. And where a selection is combined with an axis of another length, a shard of one row
+    would be broadcast by mistake.
     """
     layout = node.layouts[0]
     if layout.batch is not None and layout.batch.is_selection and PER_REPLICA in layout.outputs:

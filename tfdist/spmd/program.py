@@ -58,8 +58,9 @@ class Value:
         leading_dim: The length of its first axis, if that is known before its rank.
         placement: The placement in which its operation produces it.
         contents: For a small integer tensor, such as a shape: a `Dim` for each element.
-        broadcast_axes: For the list of axes over which a gradient is summed to undo a broadcast:
-            whether each axis is in the list, or None where that is dynamic.
+        broadcast_axes: Set if the tensor lists the axes over which a gradient is summed to undo a
+            broadcast. Has an entry for each axis: whether that axis is summed, or None if that is
+            known only at run time.
         indexed_length: For positions, or coordinates that begin with a position: the length of the
             axis that they index. Set only if each replica's positions lie in its own shard.
         element: For a tensor list or an optional: what it holds; None while it holds nothing.
@@ -71,7 +72,8 @@ class Value:
         linear_source: The node that computes it from other partial sums, if one does.
         is_reduced: For a partial result: whether an earlier operation already needs it reduced.
         is_unused: Whether it is a placeholder that only pads the outputs of a branch.
-        needed: The placements in which it is used, each with the first operation that uses it so.
+        needed: Maps each placement in which the tensor is used to the first operation that uses
+            that placement.
     """
 
     dtype: tf.DType
@@ -114,7 +116,10 @@ class Value:
 
     @property
     def is_folded(self) -> bool:
-        """Whether its contents follow from the batch sizes, so that its operation need not run."""
+        """Whether all its elements are constants or known multiples of a batch size.
+
+        The operation that computes such a value need not run.
+        """
         return self.contents is not None and all(map(is_known, self.contents.flat))
 
     @property
@@ -192,5 +197,5 @@ def static_shape(tensor: tf.Tensor) -> Shape | None:
 
 
 def batch_of(placement: Placement) -> Batch | None:
-    """Returns the batch over which a placement divides a tensor, if any."""
+    """Returns the batch of a `Sharded` or `Partial` placement; None if there is none."""
     return getattr(placement, "batch", None)

@@ -1,7 +1,9 @@
 """Propagates placements through a traced graph, from its inputs to its outputs.
 
-This is the partitioner's first pass. Each operation starts with the replicated layout, which is
-always correct, and gets a cheaper layout where a rule allows one.
+A placement says how a tensor is divided among the replicas, and an operation's layout gives the
+placements of its inputs and outputs. This is the partitioner's first pass. Each operation starts
+with the replicated layout, which is always correct, and gets a cheaper layout where a rule allows
+one.
 """
 
 import contextlib
@@ -245,7 +247,10 @@ class Propagation:
             layouts.keep_per_replica(node.layouts[0], node.inputs)
 
     def _shard_again(self, node: Node, signature: Signature) -> Layout | None:
-        """Shards a costly operation whose inputs are replicated, as they are after a gather."""
+        """Returns a layout that shards a costly operation whose inputs are replicated.
+
+        Inputs are replicated after a gather, for example. Returns None if no axis can be sharded.
+        """
         data = [index for index, value in enumerate(node.inputs) if value.is_data]
         has_batch = any(value.has_batch_axis for value in node.inputs)
         if not has_batch and len(data) == 1 and self._depth == 1:
@@ -316,7 +321,11 @@ class Propagation:
         node.has_effect = effects.is_stateful(node.op)
 
     def _place_state(self, node: Node) -> None:
-        """Makes a side effect happen once for each copy of the state that it changes."""
+        """Decides whether an operation with a side effect runs on each replica or once per rank.
+
+        A write to a variable of which each replica has a copy runs on each replica. Any other
+        stateful operation runs once per rank.
+        """
         layout = node.layouts[0]
         handles = [value for value in node.inputs if value.dtype == tf.resource]
         variables = [handle.variable for handle in handles if handle.variable is not None]
@@ -424,7 +433,7 @@ class Propagation:
         return outputs
 
     def _loop(self, op: tf.Operation, inputs: list[Value]) -> list[Value]:
-        """Places a loop, by propagating through its body until the loop variables are stable."""
+        """Places a loop, by propagating through its body until the placements stop changing."""
         condition_graph, body_graph = called_graphs(op)
         varying = [index for index in range(len(inputs)) if not _is_invariant(body_graph, index)]
         initial = [inputs[index] for index in varying]

@@ -1,7 +1,8 @@
 """Converts the local replicas' tensors from one placement to another.
 
 Many kernels fail on an empty batch, so every replica computes on at least one sample. A replica
-whose shard is empty holds a dummy sample, which is dropped from gathers and zeroed in sums.
+whose shard is empty holds a dummy: a stand-in sample that is dropped from gathers and zeroed in
+sums.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ def length_of(tensor: tf.Tensor, axis: int = 0) -> Number:
 
 
 def at_least_one(count: Number) -> Number:
-    """Returns a shard's length for a number of samples; an empty shard holds one dummy."""
+    """Returns the length of a shard with `count` samples; 1 (the dummy) if `count` is 0."""
     return max(count, 1) if isinstance(count, int) else tf.maximum(count, 1)
 
 
@@ -138,7 +139,11 @@ class Resharder:
         return results
 
     def add_batch(self, batch: Batch, total: Number) -> None:
-        """Divides a new batch, or checks its size if it was merged with an earlier one."""
+        """Divides a new batch of `total` samples among the replicas.
+
+        If the batch was merged with one that is already divided, this only checks that their sizes
+        are equal.
+        """
         with on_host():
             if batch in self.shards:
                 expected = self.shards[batch].total
@@ -157,7 +162,7 @@ class Resharder:
         return self.mesh.bounds(shards.total, replica)[0]
 
     def global_length(self, dim: Dim) -> Number | None:
-        """Returns a length if it follows from the batch sizes."""
+        """Returns a length in the global tensor; None unless it follows from the batch sizes."""
         if not isinstance(dim, Multiple):
             return dim
         if dim.factor is None or dim.batch not in self.shards:
@@ -166,7 +171,7 @@ class Resharder:
         return total if dim.factor == 1 else total * dim.factor
 
     def static_shape(self, value: Value, placement: Placement, replica: int) -> tf.TensorShape:
-        """Returns what is static of the shape of a replica's tensor."""
+        """Returns the shape of a replica's tensor, with None for lengths that are not static."""
         if value.shape is None or value.dtype in (tf.variant, tf.resource):
             return tf.TensorShape(None)
         dims = []
@@ -183,7 +188,10 @@ class Resharder:
         return tf.TensorShape(dims)
 
     def share(self, batch: Batch, replica: int, dtype: tf.DType) -> tf.Tensor:
-        """Returns a replica's fraction of a batch. A dummy counts as a sample, so it is never 0."""
+        """Returns the fraction of a batch's samples that a replica holds.
+
+        A replica without samples counts its dummy as one sample, so the fraction is never 0.
+        """
         # Do not cache under XLA, where a cached tensor would have to pass between segments.
         if is_compiled():
             return self._share(batch, replica, dtype)
@@ -206,14 +214,18 @@ class Resharder:
         return self.map(lambda replica, tensor: _zero_unless(counts[replica] > 0, tensor), tensors)
 
     def extrapolate(self, tensors: Locals, placement: Placement) -> Locals:
-        """Estimates a global sum from each replica's term; returns other placements unchanged."""
+        """Estimates a global sum from each replica's term, without communicating.
+
+        For example, a replica with a quarter of the batch multiplies its term by 4. Tensors that
+        are not floating-point partial sums over a batch are returned unchanged.
+        """
         batch = batch_of(placement)
         if batch is None or not is_sum(placement) or not tensors[0].dtype.is_floating:
             return tensors
         return self.map(lambda own, term: term / self.share(batch, own, term.dtype), tensors)
 
     def repeat(self, tensors: Locals, sharding: Sharded) -> Locals:
-        """Gives each shard the global shape, by repeating its own samples."""
+        """Repeats the samples of each shard until the shard has the global tensor's shape."""
         shards = self.shards[sharding.batch]
 
         def repeated(replica: int, tensor: tf.Tensor) -> tf.Tensor:
@@ -299,9 +311,9 @@ class Resharder:
     def broadcast(self, tensor: tf.Tensor, shape: tf.TensorShape) -> Locals:
         """Gives every replica the last rank's tensor, whose shape may differ from this rank's.
 
-        The last rank is chosen for seeded `tf.random` operations, whose streams restart when a step
-        is retraced. Its shard shrinks whenever an evenly divided batch shrinks, so it retraces when
-        one process would.
+        The choice of rank matters for seeded `tf.random` operations, whose streams restart when a
+        step is retraced. The last rank's shard shrinks whenever an evenly divided batch shrinks. So
+        that rank retraces in the same steps as a single process would.
         """
 
         def from_last(vector: tf.Tensor) -> tf.Tensor:

@@ -1,7 +1,7 @@
 """Works backward from a graph's results to find which values are needed, in which placements.
 
-Nodes that nothing needs are dropped, along with their collectives. If only shards of a replicated
-value are needed, as of a dropout mask, each replica computes only its shard.
+Nodes that nothing needs are dropped, along with their collectives. If a replicated value, such as a
+dropout mask, is used only in shards, each replica computes only its shard.
 """
 
 import tensorflow as tf
@@ -59,7 +59,10 @@ class Scheduler:
         self.uses.append((value, placement))
 
     def schedule(self, block: Block, *, is_nested: bool = False) -> None:
-        """Schedules a block whose outputs were passed to `need`."""
+        """Drops a block's unused nodes, and records what the remaining nodes need.
+
+        Call `need` for the block's outputs first.
+        """
         kept = []
         for node in reversed(block.nodes):
             if not node.has_effect and not any(value.needed for value in node.outputs):
@@ -139,8 +142,8 @@ class Scheduler:
 def _as_captured(value: Value, placement: Placement) -> Placement:
     """Returns the placement in which a loop or branch captures an outer value.
 
-    A value that may be too short to slice is captured whole, and sliced inside the block. The
-    block's condition may be what guards against that length.
+    A value that may be too short to slice is captured whole, and sliced inside the block. The block
+    may run only if the value is long enough, so slicing outside the block could fail.
     """
     is_converted = value.placement not in (placement, PER_REPLICA)
     if is_converted and isinstance(placement, Sharded) and not can_slice(value, placement):

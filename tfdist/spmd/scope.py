@@ -1,4 +1,8 @@
-"""Holds the local replicas' tensors for the values of a plan, while one graph is being built."""
+"""Keeps track of the tensors that have been created while a partitioned graph is being built.
+
+A `Value` describes one tensor of the traced graph. In the partitioned graph, each local replica has
+a tensor for that value: for example a shard, or a full copy, as the value's placement says.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ class Scope:
             self._unreduced.append(value)
 
     def store(self, value: Value, placement: Placement, tensors: Locals) -> None:
-        """Stores tensors, and gives them the static shape that the plan knows."""
+        """Stores a value's tensors, and sets their static shapes from the value's shape."""
         for replica, tensor in zip(self._resharder.replicas, tensors, strict=True):
             if not tensor.shape.is_fully_defined():
                 tensor.set_shape(self._resharder.static_shape(value, placement, replica))
@@ -55,7 +59,10 @@ class Scope:
         return (value, placement) in self._tensors
 
     def get(self, value: Value, placement: Placement) -> Locals:
-        """Returns a value in a placement. This is a collective if the conversion is."""
+        """Returns a value's tensors in a placement, and converts them first if necessary.
+
+        This is a collective if the conversion needs one, as a gather does.
+        """
         if value.is_unused:
             placement = REPLICATED
         if not self.has(value, placement):
@@ -65,8 +72,8 @@ class Scope:
     def estimate(self, value: Value, placement: Placement) -> Locals:
         """Returns an estimate of a value in a placement, without communicating.
 
-        It serves values that are only logged. A sum is extrapolated from the replica's term, and a
-        shard is repeated to the global shape.
+        This is meant for values that are only logged. A sum is extrapolated from the replica's
+        term, and a shard is repeated to the global shape.
         """
         source = value.placement
         if source == REPLICATED or (isinstance(source, Sharded) and source == placement):

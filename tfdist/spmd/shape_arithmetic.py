@@ -31,7 +31,7 @@ Evaluator = Callable[[Operands], Sequence[object]]
 
 
 def evaluate(op: Operands, outputs: Sequence[Value]) -> None:
-    """Stores what is known of the contents of an operation's outputs."""
+    """Sets the `contents` of an operation's integer or boolean outputs, if they can be derived."""
     if not outputs or outputs[0].dtype not in _DTYPES:
         return
     try:

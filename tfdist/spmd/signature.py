@@ -28,8 +28,8 @@ class Layout:
         inputs: The placement that each input is converted to.
         outputs: The resulting placements.
         batch: The batch along which the operation is sharded, if it is.
-        local_sizes: For each input that is a shape, by index: the elements to scale from the
-            batch's size to the shard's.
+        local_sizes: For each input that is a shape, by input index: the positions in that shape
+            where the batch size must be replaced by the shard's size.
     """
 
     inputs: list[Placement]
@@ -47,16 +47,17 @@ class Signature:
         outputs: The labels of each output.
         sizes: For inputs that are shapes: the label of each element.
         shape: The shape of the outputs, where it does not follow from equal labels.
-        reduction: What combines the shards of an output that lacks the label: "Sum", "Mean", "Max",
-            "Min", "Prod", "All" or "Any"; "PerReplica" if nothing does.
+        reduction: How the replicas' results are combined if an output lacks the sharded label:
+            "Sum", "Mean", "Max", "Min", "Prod", "All" or "Any"; "PerReplica" if they are not
+            combined.
         blocks: The number of blocks (see `Sharded`) of the outputs. Set only if the operation
             changes the length of the sharded axis; the signature then holds only for the inputs'
             current placements.
         is_costly: Whether replicated inputs are worth sharding again for this operation.
-        is_random: Whether the operation draws random numbers, so that a shard's numbers differ from
-            the same part of a global draw.
+        is_random: Whether the operation draws random numbers. Drawing for a shard then gives other
+            numbers than drawing for the batch and slicing.
         keeps_dims: Whether the operation must run with `keep_dims`.
-        needs_check: Whether a run-time check is needed that the operation does not mix samples.
+        needs_check: Whether to check at run time that the operation does not mix samples.
         has_statistics: Whether a shard is normalized by its own statistics, and not the batch's.
     """
 

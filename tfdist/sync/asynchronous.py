@@ -20,8 +20,9 @@ class Asynchronous(Sync):
 
     An epoch has the batches and the number of updates of one process, so the batch size and the
     learning rate keep their meaning; only the staleness s differs. Ranks meet at the end of each
-    epoch. The order of arrivals differs from run to run, so runs are not reproducible. A step
-    may write only what the server can merge; `fit` refuses any other by name.
+    epoch. The order of arrivals differs from run to run, so runs are not reproducible. If a step
+    writes a variable in a way that the server cannot merge, `fit` raises an error that names the
+    variable.
 
     Args:
         max_staleness: The bound on s, 0 or more. A rank waits for its next batch if that could

@@ -57,7 +57,7 @@ class Sync:
 
     @property
     def features(self) -> Features:
-        """What these settings are in the table of `tfdist.compatibility`."""
+        """The features of these settings, which `tfdist.compatibility` checks for conflicts."""
         return dict.fromkeys(
             (Feature.SYNC, Feature.RANK_SYNC, Feature.CUSTOM_SYNC), type(self).__name__
         )
@@ -75,7 +75,7 @@ def _deferrable(sync: Sync) -> list[str]:
 
 
 def eager_arguments(sync: Sync) -> list[str]:
-    """Names the arguments that hold TensorFlow objects, and could have been functions."""
+    """Returns the names of the `Deferred` arguments that hold an object instead of a function."""
     values = vars(sync)
     return [
         name
@@ -85,13 +85,13 @@ def eager_arguments(sync: Sync) -> list[str]:
 
 
 def create_deferred(sync: Sync) -> None:
-    """Calls the arguments that are still functions."""
+    """Creates the values of the `Deferred` arguments that are still functions, by calling them."""
     for name in _deferrable(sync):
         getattr(sync, name)
 
 
 def check_outer_optimizer(optimizer: _Value) -> _Value:
-    """Returns None or an unused Keras optimizer, and refuses anything else."""
+    """Returns the argument if it is None or an unused Keras optimizer, and otherwise raises."""
     if optimizer is not None and not hasattr(optimizer, "apply_gradients"):
         raise InvalidArgumentError(
             "`outer_optimizer` must be a Keras optimizer, or return one.", outer_optimizer=optimizer

@@ -29,9 +29,9 @@ class BoundedStaleness(Sync):
 
     Args:
         staleness: s, 0 or more; with 0, ranks exchange in every step as without `sync`.
-        compensation: The correction of a stale gradient. "delay" corrects it by the change of the
-            weights since then, "rate" divides it by s, which SGD takes as a lower learning rate.
-            Defaults to `None`: no correction.
+        compensation: The correction of a stale gradient. "delay" corrects the gradient for the
+            change of the weights since it was computed. "rate" divides the gradient by s, which for
+            SGD equals a lower learning rate. Defaults to `None`: no correction.
 
     Raises:
         ValueError: If `staleness` is below 0, or the compensation is unknown.
@@ -41,9 +41,9 @@ class BoundedStaleness(Sync):
         >>> strategy = tfdist.HierarchicalStrategy(sync=sync)
 
     References:
-        Ho et al. 2013, whose bound this is; a rank there sees what has arrived, so that no two runs
-        are the same. "delay": Zheng et al. 2016, arXiv 1609.08326, in its adaptive form, of the
-        mean gradient. "rate": Zhang et al. 2015, arXiv 1511.05950.
+        The bound is that of Ho et al. 2013. In that paper a rank uses whichever updates have
+        arrived, so no two runs are the same. "delay": Zheng et al. 2016, arXiv 1609.08326, in its
+        adaptive form, applied to the mean gradient. "rate": Zhang et al. 2015, arXiv 1511.05950.
     """
 
     def __init__(self, staleness: int, compensation: Compensation | None = None) -> None:

@@ -41,14 +41,14 @@ class FederatedAveraging(Sync):
                   w = w - D, or the outer optimizer's step with the gradient D
     ```
 
-    Each rank is a client and passes its own data to `fit`; or `clients` are simulated, assigned to
-    ranks so as to balance their steps, and `fit` takes no data. The batch size is that of a client.
-    The optimizer state is reset for each client, including the step count that a schedule reads: to
-    change the learning rate between rounds, use `LearningRateScheduler`. Batch normalization
-    statistics are averaged like weights. A client that has not finished when the epoch ends is left
-    out. `use_ema` averages w with one update for each round, so choose `ema_momentum` by the number
-    of rounds. In an elastic job, the other ranks retrain the simulated clients of a lost rank; a
-    rank that is itself a client drops out.
+    By default, each rank is a client and passes its own data to `fit`. With `clients`, the clients
+    are simulated and `fit` takes no data; they are assigned to ranks so as to balance the ranks'
+    steps. The batch size is that of a client. The optimizer state is reset for each client,
+    including the step count that a schedule reads: to change the learning rate between rounds, use
+    `LearningRateScheduler`. Batch normalization statistics are averaged like weights. A client that
+    has not finished when the epoch ends is left out. `use_ema` averages w with one update for each
+    round, so choose `ema_momentum` by the number of rounds. In an elastic job, the other ranks
+    retrain the simulated clients of a lost rank; a rank that is itself a client drops out.
 
     Args:
         local_epochs: E, 1 or more. Defaults to 1.

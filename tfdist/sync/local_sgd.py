@@ -32,9 +32,10 @@ class LocalSGD(Sync):
     moving averages of `use_ema` are averaged too. Other optimizer state and a loss scale stay local
     until `fit` ends; then all ranks get those of rank 0.
 
-    With `fragments`, no step waits for the whole model: every H / P steps the next of P fragments
-    is sent, and the mean of the previous one, which was in flight meanwhile, is applied. What a
-    rank has changed since it sent a fragment is kept on top.
+    With `fragments`, the weights are divided into P fragments, so that no step waits for the whole
+    model. Every H / P steps, the ranks apply the mean of the fragment that was in flight, and send
+    the next fragment. Each rank then adds back the changes that it has made to the applied fragment
+    since sending it.
 
     With H = 1 and SGD without momentum, the weights are those of synchronous training.
 

@@ -1,4 +1,8 @@
-"""Traces a step, and calls it with all that XLA can run compiled."""
+"""Traces a step, and runs it with XLA compiling every part that it can.
+
+Each compiled part is called a segment. A segment is leading if the step has changed nothing before
+it, so that the step can be repeated if that segment fails to compile.
+"""
 
 import contextvars
 import logging
@@ -37,16 +41,16 @@ def run_compiled(
     """Traces `step`, and calls it in the current graph, compiled.
 
     The traced graph is cut at its collectives, and each part becomes a compiled function. That
-    needs nothing of the step's code, which may be the user's and have several optimizers.
+    needs no change to the step's code, which may be the user's and have several optimizers.
 
     No collective may be compiled: TensorFlow starts a thread at each run of an XLA program that has
     one, and that thread sleeps for 1,000 s.
 
     Args:
         step: Runs all local replicas.
-        devices: Those of the replicas.
+        devices: The devices of the replicas.
         jit: True or "auto".
-        report: Is told why the step runs uncompiled.
+        report: Called with the reason if the step has to run uncompiled.
         is_repeatable: False if messages may be in flight while the first segment is compiled.
 
     Raises:
@@ -94,7 +98,7 @@ def place(graph: tf.Graph, devices: Sequence[str]) -> PlacedGraph:
 def structured_like(
     graph: tf.Graph, outputs: Sequence[tf.Tensor]
 ) -> tf.types.experimental.TensorLike:
-    """Returns what a traced function returns, with other tensors in place of its outputs."""
+    """Packs the flat list `outputs` into the structure that a traced function returns."""
     for output, traced in zip(outputs, graph.outputs, strict=True):
         output.set_shape(traced.shape)
     remaining = iter(outputs)
@@ -108,14 +112,14 @@ def structured_like(
 def is_compiler_failure(error: tf.errors.OpError, *, is_harmless: bool = False) -> bool:
     """Returns whether XLA has failed to compile a segment.
 
-    With `is_harmless`, only a segment before which the step had changed nothing counts.
+    With `is_harmless`, only the failure of a leading segment counts.
     """
     prefix = LEADING_SEGMENT if is_harmless else SEGMENT
     return prefix in error.message and ("tf2xla" in error.message or "XLA" in error.message)
 
 
 def _guarded_kinds(jit: Jit) -> list[str]:
-    """Returns the kinds of segments that need a fallback of their own."""
+    """Returns the kinds of segments that must fall back to uncompiled code if XLA fails on them."""
     if jit is True:
         return []
     if caller_repeats_step.get():
@@ -139,7 +143,7 @@ def _trace(step: Callable[[], object], devices: Sequence[str]) -> tf.Graph:
 
 
 def _device_of(tensor: tf.Tensor) -> str | None:
-    """Returns the device of the variable that a captured tensor is the handle of."""
+    """Returns the device of a captured variable handle; None for any other tensor."""
     while tensor.dtype == tf.resource and tf.is_symbolic_tensor(tensor):
         outer = [
             external
@@ -155,7 +159,7 @@ def _device_of(tensor: tf.Tensor) -> str | None:
 def _call(
     main: FunctionDef, functions: dict[str, FunctionDef], traced: tf.Graph
 ) -> list[tf.Tensor]:
-    """Calls a function on what `traced` has captured.
+    """Calls `main` in the current graph, with the tensors that `traced` has captured.
 
     The current graph keeps the functions alive.
     """

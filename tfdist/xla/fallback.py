@@ -9,9 +9,10 @@ if failed:      the uncompiled segment
 else:           the compiled segment, whose executable the trial has left in TensorFlow's cache
 ```
 
-It has no collectives, so each rank decides alone. A flag is a named variable, and is set if
-it exists: testing that needs no copy from a GPU. The branches are plain `Switch` and `Merge` nodes
-with control edges, since `tf.cond` would add a node for each of a segment's many inputs.
+A segment has no collectives, so each rank decides alone. The flags `tried` and `failed` are named
+variables, and a flag is set if its variable exists. That can be tested without a copy from a GPU.
+The branches are plain `Switch` and `Merge` nodes with control edges, since `tf.cond` would add a
+node for each of a segment's many inputs.
 """
 
 import functools
@@ -47,7 +48,7 @@ def can_guard(inputs: Sequence[tf.Tensor], results: Sequence[tf.Tensor]) -> bool
 
 
 def merged_result(call_name: str, index: int) -> str:
-    """Returns how other nodes refer to a result of a guarded call."""
+    """Returns the tensor name by which other nodes refer to a result of a guarded call."""
     return f"{call_name}/result_{index}:output:0"
 
 
@@ -56,8 +57,8 @@ def guard(
 ) -> list[NodeDef]:
     """Returns the nodes that replace the call of a compiled segment.
 
-    The last one has the call's name, so that other nodes can wait for it. The functions that they
-    call are added to `functions`.
+    The last node has the call's name, so that other nodes can wait for it. The functions that the
+    new nodes call are added to `functions`.
     """
     segment = functions[call.attr["f"].func.name]
     are_variables = tuple(tensor.dtype == tf.resource for tensor in inputs)
@@ -90,7 +91,8 @@ def guard(
 class _GuardBuilder:
     """The nodes of one guard.
 
-    A pivot is an integer node that runs only if its branch is taken, as does all that waits for it.
+    A pivot is an integer node that runs only if its branch is taken. A node is put into a branch by
+    making it wait for the pivot.
     """
 
     def __init__(self, call: NodeDef) -> None:
@@ -171,7 +173,10 @@ class _Trial:
         self.admit_token, self.run_token = map(script_ops._py_funcs.insert, self._callbacks)
 
     def admit(self, *sizes: np.int64) -> bool:
-        """Returns whether inputs of these sizes may be copied; if not, the trial is skipped."""
+        """Returns whether inputs of these sizes are small enough to copy for a trial.
+
+        If they are not, the trial is skipped and the segment stays compiled.
+        """
         if sum(sizes) <= _MAX_TRIAL_ELEMENTS:
             return True
         self._set(self.tried_flag)
@@ -219,7 +224,10 @@ _trial_of = functools.cache(_Trial)
 
 @functools.cache
 def _log_failure(reason: str) -> None:
-    """Logs each reason once, on any rank, since no other may have the same pipeline stage."""
+    """Logs each reason for a failed compilation once per process.
+
+    Every rank logs, since it may be the only rank that runs its pipeline stage.
+    """
     notice(_log, "A part of the step runs uncompiled: XLA has failed to compile it (%s).", reason)
 
 

@@ -1,7 +1,8 @@
-"""Passes a count from the host to a GPU's segment without a copy, for which the host would wait.
+"""Passes an integer from the host to a compiled segment on a GPU, without making the host wait.
 
-The usual one is the global batch size, by which Keras weights the mean loss. A range of one element
-passes its start as an argument of its kernel, and leaves it in the GPU's memory.
+The usual integer is the global batch size, by which Keras weights the mean loss. The host would
+wait for an ordinary copy, so a `Range` of one element runs on the GPU instead. Its start is passed
+as a kernel argument, and its result is in the GPU's memory.
 """
 
 from collections.abc import Collection
@@ -18,9 +19,10 @@ _MOVING = ("Identity", "Reshape", "StridedSlice")
 
 
 def is_only_a_factor(tensor: tf.Tensor, segment: Collection[tf.Operation]) -> bool:
-    """Returns whether a segment uses an integer only as a float.
+    """Returns whether a segment uses an integer only after casting it to a float.
 
-    XLA must know an integer that decides a shape when it compiles, so that one stays on the host.
+    XLA must know an integer that decides a shape when it compiles, so such an integer stays on the
+    host.
     """
     for op in tensor.consumers():
         if op not in segment:
@@ -37,7 +39,10 @@ def is_only_a_factor(tensor: tf.Tensor, segment: Collection[tf.Operation]) -> bo
 
 
 def _leads_to_integer(op: tf.Operation, segment: Collection[tf.Operation]) -> bool:
-    """Returns whether a scalar that is computed from a float is cast back, as to a length."""
+    """Returns whether a segment turns an operation's float result back into an integer scalar.
+
+    Such an integer may be a length.
+    """
     for user in op.outputs[0].consumers():
         is_scalar = user in segment and user.outputs and user.outputs[0].shape.rank == 0
         if is_scalar and (user.outputs[0].dtype.is_integer or _leads_to_integer(user, segment)):
@@ -48,7 +53,7 @@ def _leads_to_integer(op: tf.Operation, segment: Collection[tf.Operation]) -> bo
 def sending_nodes(name: str, source: str, device: str) -> tuple[list[NodeDef], str]:
     """Returns the nodes that put an int32 scalar on a GPU, and a reference to their result.
 
-    That is an int64 vector, since TensorFlow keeps int32 on the host.
+    The result is an int64 vector, since TensorFlow keeps int32 on the host.
     """
     start, one = f"{name}/start:y:0", f"{name}/one:output:0"
     limit = f"{name}/limit:z:0"
@@ -67,7 +72,7 @@ def sending_nodes(name: str, source: str, device: str) -> tuple[list[NodeDef], s
 
 
 def receiving_nodes(name: str, argument: str) -> tuple[list[NodeDef], str]:
-    """Returns the nodes by which a segment restores that scalar, and a reference to it."""
+    """Returns the nodes that undo `sending_nodes` in a segment, and a reference to the scalar."""
     nodes = [
         NodeDef(name=f"{name}/scalar", op="Squeeze", input=[argument], attr={"T": _INT64}),
         NodeDef(

@@ -25,12 +25,12 @@ _DYNAMIC = frozenset(
     )
 )
 _SHAPE_INPUTS = {"BroadcastTo": 1, "ScatterNd": 2, "UnsortedSegmentSum": 2}
-"""The input that alone decides on the number of rows of the result."""
+"""For each operation type, the index of the input that sets the result's number of rows."""
 _STATIC_INPUTS = {**_SHAPE_INPUTS, "Fill": 0, "OneHot": 1, "Range": 1, "Reshape": 1, "Tile": 1}
-"""An input whose value XLA must know when it compiles."""
+"""For each operation type, the index of an input whose value XLA must know when it compiles."""
 _LAYER_KERNELS = frozenset(("BatchMatMulV2", "BiasAdd", "Conv2D", "Conv3D", "Einsum", "MatMul"))
 LIBRARY_CALLS = ("BatchMatMul", "Conv", "DepthwiseConv", "Einsum", "MatMul")
-"""How the types of operations begin that call cuBLAS or cuDNN, so that XLA stores their inputs."""
+"""The prefixes of the operation types that call cuBLAS or cuDNN, whose inputs XLA must store."""
 READS_SHAPE_ONLY = frozenset(
     (
         "OnesLike",
@@ -61,7 +61,8 @@ class Placed:
         device: Where it runs, as "GPU:0"; None if anywhere.
         reason: Why it runs outside of XLA; None if it is compiled.
         bodies: The placed functions that it calls, by name.
-        is_cut: Whether these are compiled in segments of their own.
+        is_cut: Whether its `bodies` are divided into segments, instead of being compiled with it as
+            a whole.
         is_unsupported: Whether it is the user's, and XLA cannot compile it.
     """
 
@@ -80,8 +81,8 @@ class PlacedGraph:
     Args:
         graph: The graph.
         inputs: One for each of its inputs.
-        replicas: The devices of the replicas; what is on others is not compiled.
-        default: The device of an operation that neither names one nor follows an input.
+        replicas: The devices of the replicas. Operations on other devices are not compiled.
+        default: The device for an operation that names no device and gets none from its inputs.
     """
 
     def __init__(
@@ -106,9 +107,10 @@ class PlacedGraph:
             self.operations[op] = self._place(op)
 
     def leave_out_final_wait(self) -> None:
-        """Keeps the operations out of XLA by which a function's results wait for its effects.
+        """Excludes from XLA the operations that make a function's results wait for side effects.
 
-        After an effect on the host, they would begin another segment, and draw the update into it.
+        After a side effect on the host, those operations would begin another segment, and the
+        weight update would move into that segment.
         """
         for tensor in self.graph.outputs:
             waits = [op for op in tensor.op.control_inputs if op.type == "NoOp"]
@@ -232,7 +234,8 @@ class PlacedGraph:
     def _crosses_devices(self, placed: Placed) -> bool:
         """Returns whether an operation takes an array from another device, as gradient sums do.
 
-        In a segment it would make the work of its own device before it wait for the other device.
+        If the operation were in a segment, the earlier work of that segment would have to wait for
+        the other device too.
         """
         sources = [
             self.operations.get(tensor.op) for tensor in placed.op.inputs if tensor.shape.rank != 0
@@ -245,7 +248,7 @@ class PlacedGraph:
 
 
 def _needs_cut(placed: Placed) -> bool:
-    """Returns whether any operation in its bodies runs outside of XLA or on another device."""
+    """Returns whether a call, branch or loop has an operation outside XLA or on another device."""
     for body in placed.bodies.values():
         for inner in body.operations.values():
             if inner.reason is not None or inner.device not in (None, placed.device):
@@ -254,7 +257,7 @@ def _needs_cut(placed: Placed) -> bool:
 
 
 def _is_noise(op: tf.Operation) -> bool:
-    """Returns whether it draws random numbers in a fixed shape.
+    """Returns whether an operation draws random numbers in a fixed shape.
 
     XLA ignores seeds, so noise on weights would differ between replicas.
     """

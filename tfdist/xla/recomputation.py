@@ -68,7 +68,7 @@ def _cost(op: tf.Operation) -> Cost | None:
 
 
 def _size_bytes(tensor: tf.Tensor) -> int:
-    """Estimates what it takes to store a tensor between segments."""
+    """Estimates the bytes that it takes to store a tensor between segments."""
     if tensor.op.type == "Const" or not tensor.dtype.is_numpy_compatible:
         return 0
     shape = [None] if tensor.shape.rank is None else tensor.shape.as_list()

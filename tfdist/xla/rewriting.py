@@ -16,9 +16,10 @@ from tfdist.xla.segments import controls_of, find_segments, inputs_of, Segment, 
 
 SEGMENT = "tfdist_segment"
 LEADING_SEGMENT = "tfdist_segment_leading"
-"""How the names of compiled functions begin.
+"""The name prefixes of compiled functions.
 
-If a leading one fails to compile, the step has changed nothing yet.
+A segment is leading if the step has changed nothing before it. If such a segment fails to compile,
+the step can be repeated.
 """
 
 
@@ -26,8 +27,8 @@ class _Call(NamedTuple):
     """The call of a segment.
 
     Attributes:
-        own: The operations that belong to it.
-        operations: These, after those of earlier segments that it repeats.
+        own: The operations that belong to the segment.
+        operations: The operations of earlier segments that it recomputes, followed by `own`.
         kind: `SEGMENT` or `LEADING_SEGMENT`.
         needs_guard: Whether the compiler may fail on it, and no caller would recover from that.
     """
@@ -46,10 +47,11 @@ def rewrite(
     leads: bool = True,
     guarded_kinds: Collection[str] = (),
 ) -> FunctionDef:
-    """Returns a function that computes what a graph does, by compiled segments.
+    """Returns a function that is equivalent to a graph, and runs it as compiled segments.
 
-    It and those that it calls are added to `functions`. Segments of the `guarded_kinds`, which are
-    `SEGMENT` or `LEADING_SEGMENT`, run uncompiled if the compiler fails on them.
+    That function and the functions that it calls are added to `functions`. Segments of the
+    `guarded_kinds`, which are `SEGMENT` or `LEADING_SEGMENT`, run uncompiled if the compiler fails
+    on them.
     """
     pairs = find_segments(graph) if compiles else []
     late = _after_segments(graph, [own for own, _ in pairs]) if leads else set(graph.operations)
@@ -133,7 +135,10 @@ def _host_counts(
 
 
 def _after_segments(graph: PlacedGraph, segments: list[Segment]) -> set[tf.Operation]:
-    """Returns the operations that wait for another segment, or for a call that has segments."""
+    """Returns the operations that wait for an earlier segment, or for a call that has segments.
+
+    Segments without stateful operations do not count, since they can be run again.
+    """
     owner: dict[tf.Operation, object] = {
         op: op for op, placed in graph.operations.items() if placed.is_cut
     }
@@ -178,10 +183,10 @@ def _rewrite_bodies(
 
 
 class _Function:
-    """Builds a function of some operations of a graph.
+    """Builds a `FunctionDef` from some operations of a graph.
 
-    Nodes are numbered, and the function is named by its content: what a retraced step has not
-    changed is not compiled again.
+    Nodes are numbered, and the function is named by a hash of its content. So when a step is
+    retraced, a segment that has not changed is not compiled again.
 
     Attributes:
         names: The node that runs each operation.
@@ -243,7 +248,7 @@ class _Function:
         return sorted({f"^{self.names[op]}" for op in operations if op in self.names})
 
     def add_nodes(self, nodes: Iterable[tf.compat.v1.NodeDef]) -> None:
-        """Adds nodes that are no operations of the graph."""
+        """Adds helper nodes, which do not correspond to operations of the traced graph."""
         self._definition.node_def.extend(nodes)
 
     def call_node(

@@ -20,23 +20,23 @@ class XlaInfo(Record):
     """How a graph is compiled."""
 
     compiled_devices = Field[tuple[str, ...]](())
-    """The devices for which XLA compiles it; empty if it does not."""
+    """The devices for which XLA compiles the graph; empty if the graph is not compiled."""
     after_last_cut = Field[list[tf.Tensor]]()
-    """What is ready after its latest cut between segments."""
+    """The tensors of the segment after the latest cut by `cut_backward_pass`."""
 
 
 class Outside(enum.IntEnum):
     """Why an operation runs outside of XLA."""
 
     HOST = 1
-    """XLA has no kernel for it, or, as for an assertion, one that does nothing."""
+    """XLA has no kernel for the operation, or a kernel that does nothing, as for an assertion."""
     DYNAMIC = 2
     """The shapes of its results vary from step to step, and each new shape would be compiled.
 
     Their consumers stay out too.
     """
     BOUNDARY = 3
-    """It only ends a segment."""
+    """The operation exists only to end a segment."""
 
 
 def is_compiled(graph: tf.Graph | None = None) -> bool:
@@ -61,7 +61,7 @@ def compiled_devices(graph: tf.Graph | None = None) -> Sequence[str]:
 def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextManager[None]:
     """Keeps the operations created in this scope out of the segments of a compiled step.
 
-    An inner scope does not weaken an outer one.
+    Within an outer scope whose reason is `DYNAMIC`, an inner scope keeps that reason.
     """
     if not is_compiled():
         return contextlib.nullcontext()
@@ -73,14 +73,17 @@ def outside_xla(reason: Outside = Outside.HOST) -> contextlib.AbstractContextMan
 
 
 def reason_of(node: tf.compat.v1.NodeDef) -> Outside | None:
-    """Returns the reason of the `outside_xla` in which an operation was created."""
+    """Returns the reason of the `outside_xla` scope around an operation; None if there was none."""
     if _ATTRIBUTE in node.attr:
         return Outside(node.attr[_ATTRIBUTE].i)
     return None
 
 
 def end_segment(tensors: Sequence[tf.Tensor | tf.Operation]) -> tf.Operation:
-    """Creates an operation after some tensors, whose dependents go into a later segment."""
+    """Returns a no-op that waits for `tensors`, and ends their segment.
+
+    Operations that depend on the no-op go into a later segment.
+    """
     with outside_xla(Outside.BOUNDARY), tf.control_dependencies(list(tensors)):
         return tf.no_op("tfdist_end_segment")
 
@@ -94,11 +97,13 @@ def cut_backward_pass(
 ) -> None:
     """Cuts the compiled backward pass into one segment for each part of the gradients.
 
-    A compiled function hands over all of its results at once.
+    A compiled function returns all of its results at once. Without cuts, no gradient could be sent
+    before the whole backward pass has finished.
 
     Args:
-        values: The copies of each gradient, which are replaced.
-        parts: The indices of each part's values.
+        values: The copies of each gradient. Entries are replaced in place by tensors that wait for
+            the previous part.
+        parts: For each part, the indices of its gradients in `values`.
         waits: Whether the host waits for a GPU to run each segment before it queues the next.
             TensorFlow makes NCCL wait for all queued kernels, and if the host ran ahead, those
             would be the whole backward pass.
@@ -121,9 +126,10 @@ def cut_backward_pass(
 
 
 def without_gpu_wait() -> contextlib.AbstractContextManager[None]:
-    """Lets the host's operations in this scope follow kernels that are queued, but have not run.
+    """Lets host operations in this scope start once the GPU kernels before them are queued.
 
-    This takes effect in a compiled step, and only for control dependencies.
+    The operations do not wait for those kernels to finish. This takes effect in a compiled step,
+    and only for control dependencies.
     """
     if not is_compiled():
         return contextlib.nullcontext()
@@ -138,6 +144,6 @@ def after_last_cut() -> list[tf.Tensor]:
 
 
 def identity(tensor: tf.Tensor) -> tf.Tensor:
-    """Returns a tensor on its own device, under the current control dependencies."""
+    """Applies `tf.identity` on the tensor's device, so that current control dependencies apply."""
     with tf.device(tensor.device):
         return tf.identity(tensor)

@@ -1,8 +1,8 @@
-"""Tells the segments that XLA is known to compile from those on which its compiler may fail.
+"""Finds the segments on which XLA's compiler may fail.
 
-An XLA kernel for each operation is not enough: a kernel may reject some attributes, the shapes in
-a loop must not change, and shapes must be computable in advance. An operation that is missing from
-the tables here only gives its segment the guard of `fallback.py`.
+An XLA kernel for each operation is not enough: a kernel may reject some attributes, the shapes in a
+loop must not change, and shapes must be computable in advance. It is safe to omit an operation from
+the tables here: its segment then gets the uncompiled fallback of `fallback.py`.
 """
 
 from collections.abc import Iterable
@@ -53,7 +53,10 @@ def unverified_operation(segment: Iterable[Placed]) -> tf.Operation | None:
 
 
 def _scan(operations: Iterable[Placed], computed: set[str]) -> tf.Operation | None:
-    """Returns the first unverified operation, and adds to `computed` what depends on floats."""
+    """Returns the first operation on which the compiler may fail, or None.
+
+    It adds to `computed` the names of the tensors that depend on floating-point values.
+    """
     for placed in operations:
         op = placed.op
         if op.type in READS_SHAPE_ONLY:

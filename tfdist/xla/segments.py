@@ -10,16 +10,19 @@ from tfdist.xla.recomputation import repeated_operations
 from tfdist.xla.scopes import Outside
 
 _MIN_OPERATIONS = 12
-"""A segment with fewer, all on scalars and vectors, takes longer to launch than to run as it is."""
+"""A segment with fewer operations, all on scalars and vectors, is faster if it is not compiled."""
 _MIN_REPEATED_SLICES = 64
-"""Fewer add under two seconds of compilation, and a small step is faster with fewer inputs."""
+"""The number of repeated slices from which `_repeated_slices` keeps slices out of XLA.
+
+Fewer slices add under two seconds of compilation, and a small step is faster with fewer inputs.
+"""
 _ALIGNMENT_BYTES = 64
 _FREE = frozenset(("Identity", "NoOp", "ReadVariableOp", "Reshape"))
 Segment = list[Placed]
 
 
 def find_segments(graph: PlacedGraph) -> list[tuple[Segment, Segment]]:
-    """Returns the operations of each segment, and those of earlier segments that it repeats."""
+    """Returns two lists for each segment: its operations, and earlier ones that it recomputes."""
     segments = _group(graph)
     repeated = []
     earlier: Segment = []
@@ -104,9 +107,9 @@ def _readers_of_outer_lists(segments: list[Segment]) -> set[Placed]:
 
 
 def _is_size_for_host(graph: PlacedGraph, placed: Placed) -> bool:
-    """Returns whether it takes a size from a constant shape, only for operations outside of XLA.
+    """Returns whether an operation slices a constant shape for use only outside of XLA.
 
-    As a result of a segment, that size would be copied from the GPU.
+    If a segment computed that size, it would have to be copied back from the GPU.
     """
     op = placed.op
     if op.type != "StridedSlice" or any(tensor.op.type != "Const" for tensor in op.inputs):
@@ -116,10 +119,11 @@ def _is_size_for_host(graph: PlacedGraph, placed: Placed) -> bool:
 
 
 def _repeated_slices(graph: PlacedGraph) -> list[Placed]:
-    """Returns the slices that unpack buckets on a CPU, if many have the same length.
+    """Returns the slices that unpack gradient buckets on a CPU, so that they stay out of XLA.
 
-    XLA compiles equal fusions once, such as the updates of all weights of one shape. With a slice
-    in it, each has another offset, and is compiled again. TensorFlow slices without a copy.
+    The list is empty unless many slices have the same length. XLA compiles equal fusions only once,
+    such as the updates of all weights of one shape. But fusions that include a slice differ in its
+    offset, so each would be compiled separately. TensorFlow slices without a copy.
     """
     slices = [placed for placed in graph.operations.values() if _is_bucket_view(graph, placed)]
     lengths = {placed.op.outputs[0].shape[0] for placed in slices}
@@ -127,7 +131,7 @@ def _repeated_slices(graph: PlacedGraph) -> list[Placed]:
 
 
 def _is_bucket_view(graph: PlacedGraph, placed: Placed) -> bool:
-    """Returns whether it takes an aligned slice of a vector that comes from outside of XLA."""
+    """Returns whether an operation takes an aligned slice of a CPU vector from outside of XLA."""
     if placed.op.type != "Slice" or not (placed.device or "").startswith("CPU"):
         return False
     vector, *bounds = placed.op.inputs
@@ -183,9 +187,10 @@ def inputs_of(segment: Segment) -> list[tf.Tensor]:
 
 
 def controls_of(op: tf.Operation) -> list[tf.Operation]:
-    """Returns what an operation waits for.
+    """Returns an operation's control inputs, including those of the constants that it uses.
 
-    Each function gets its own copy of a constant, so consumers wait for what that did.
+    Each function gets its own copy of a constant, without control inputs. So the constant's
+    consumers must wait for those control inputs instead.
     """
     controls = [control for control in op.control_inputs if control.type != "Const"]
     for source in (*(tensor.op for tensor in op.inputs), *op.control_inputs):

@@ -23,15 +23,17 @@ class _GraphInfo(Record):
 
 
 class ShardCollectives:
-    """Sends one tensor in each message; all ranks must create it.
+    """Gathers and reduce-scatters sharded tensors, one tensor per message.
 
-    A tensor that is too large for one message takes several, each with a span of every shard.
+    Every rank must create an instance. A tensor that is too large for one message is sent in
+    several, each of which has a part of every shard.
 
     Args:
-        context: Each message becomes part of what the step's barrier compares.
-        groups: Disjoint groups of ranks, each of which holds all shards; an empty one for the
-            replicas of a pipeline stage.
-        inside: The only group, if it is connected already; its sums are not compressed.
+        context: Records each message, so that the step's barrier can check that the ranks agree.
+        groups: Disjoint groups of ranks, each of which holds all shards. For the replicas of a
+            pipeline stage, pass one empty group, and `inside`.
+        inside: An already connected subgroup to send over, if there is only one group. Its sums are
+            not compressed.
 
     Attributes:
         is_global: Whether all ranks send the same messages, which `look_up` needs.
@@ -58,9 +60,10 @@ class ShardCollectives:
         self.states: list[ReducerState | None] = []
 
     def add_gradient(self, gradient: tf.Tensor, state: ReducerState | None) -> int:
-        """Creates a gradient's residuals, which the traced step may rescale.
+        """Registers a gradient, and returns the number to pass to `reduce_scatter`.
 
-        Returns its number for `reduce_scatter`.
+        If the gradient will be compressed, this creates its residuals now, since the traced step
+        may rescale them.
         """
         wide = gradient if gradient.dtype.size >= 4 else tf.TensorSpec(gradient.shape, tf.float32)
         if self._compressed is None or not is_worth_compressing([wide]):
@@ -73,11 +76,15 @@ class ShardCollectives:
         return len(self.states) - 1
 
     def last_message(self) -> list[tf.Tensor]:
-        """Returns the result of the current graph's latest collective, if there is one."""
+        """Returns the result of the current graph's latest collective in a list; empty if none."""
         return _GraphInfo(tf.compat.v1.get_default_graph()).last_message
 
     def once_next_is_queued(self, awaited: Sequence[tf.Operation]) -> list[tf.Tensor]:
-        """Returns what kernels wait for, to overlap with the message that follows `awaited`."""
+        """Returns tensors that are ready at about the time that the next message is queued.
+
+        That message is the one that waits for `awaited`. Kernels that wait for the returned tensors
+        can overlap with the message.
+        """
         return self._group.once_queued([*self.last_message(), *awaited])
 
     def all_gather(self, shard: tf.Tensor, layout: RowLayout, shape: Sequence[int]) -> tf.Tensor:
@@ -169,7 +176,7 @@ class ShardCollectives:
     ) -> tf.Tensor:
         """Looks up rows of a sharded table.
 
-        As for its gradient, each row that the global batch uses travels once.
+        Each row that the global batch uses is sent only once, as is done for the table's gradient.
         """
         ranks = range(self._group.size)
         with outside_xla(Outside.DYNAMIC):
@@ -220,7 +227,7 @@ class ShardCollectives:
 
 
 def _state_of(span: range, state: ReducerState) -> ReducerState:
-    """Returns the scope of one message's residuals."""
+    """Returns the reducer state that holds the residuals of the message for `span`."""
     return state.within(f"from {span.start}") if span.start else state
 
 

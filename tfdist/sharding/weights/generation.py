@@ -1,4 +1,4 @@
-"""Makes KerasHub's `generate` take the weights that it has gathered off the device."""
+"""Frees the device memory of the full weights that KerasHub's `generate` has gathered."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tfdist.sharding.weights.variable import sharded_among
     },
 )
 def patch_generate(patch: Patch) -> None:
-    """Moves the sharded weights that a call has put on the device to the host."""
+    """Patches `generate` to move the gathered weights from the device to the host when it ends."""
     models = importlib.import_module("keras_hub.models")
     for path in patch.targets:
         task = getattr(models, path.rpartition(".")[2], None)

@@ -23,16 +23,20 @@ class FreedValues:
         self._largest_bytes = 0  # since the last release
 
     def note_value(self, size_bytes: int) -> None:
-        """Releases the copies of a much larger value than this one, such as a table's.
+        """Records a new value's size, and releases memory if an earlier value was much larger.
 
-        Those of similar values are reused, which is faster than getting new pages.
+        An embedding table, for example, leaves large freed buffers behind. The buffers of values of
+        similar size are kept for reuse, which is faster than getting new pages.
         """
         if self._largest_bytes > _OUTLIER_RATIO * size_bytes:
             self.release()
         self._largest_bytes = max(self._largest_bytes, size_bytes)
 
     def release(self, dropped_bytes: int = 0) -> None:
-        """Releases the copies of the largest value, and the memory of values that were dropped."""
+        """Releases the memory that temporary copies of the largest recorded value have used.
+
+        `dropped_bytes` is the size of further freed values, whose memory is released too.
+        """
         release_freed_memory(dropped_bytes + _INITIALIZER_COPIES * self._largest_bytes)
         self._largest_bytes = 0
 
@@ -61,7 +65,10 @@ def release_freed_memory(size_bytes: int) -> None:
 
 
 def _uninitialized_pieces(size_bytes: int) -> list[tf.Tensor]:
-    """Allocates up to that much. It takes no pages, but counts towards the allocator's limit."""
+    """Allocates uninitialized tensors of up to `size_bytes` in total.
+
+    They use no new physical pages, but count towards the allocator's limit.
+    """
     size_bytes = min(size_bytes, os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE // 2)
     pieces: list[tf.Tensor] = []
     with tf.init_scope(), tf.device("CPU:0"), contextlib.suppress(tf.errors.ResourceExhaustedError):

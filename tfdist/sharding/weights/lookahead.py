@@ -1,4 +1,4 @@
-"""Finds the weights that a traced step is about to use, so that they can travel together."""
+"""Finds the weights that a traced step is about to use, so that one message can gather them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class _Derived(NamedTuple):
     """A tensor that is computed from a full weight where it is used, such as LoRA's sum.
 
     Attributes:
-        is_reshaped: Whether that is all. An elementwise operation on it would work on shards.
+        is_reshaped: Whether the tensor is only a reshaped weight. An elementwise operation on such
+            a tensor would work on shards.
     """
 
     weight: Weight
@@ -45,12 +46,13 @@ _Known: TypeAlias = ShardedPlacement | Weight | _Derived | None
 class Lookahead:
     """The weights that a function's layers need whole, in the order of their use.
 
-    It follows the common cases of `TensorRules` without building a graph. Results never depend on
-    it: a weight that it misses is gathered when it is needed.
+    This class predicts the common cases of `TensorRules` without building a graph. A wrong
+    prediction never changes a result: a missed weight is gathered when it is needed.
 
     Args:
         graph: The traced function.
-        inputs: What stands for its inputs; a `ShardedPlacement` for a variable's handle.
+        inputs: An entry for each input of the graph. The entry for the handle of a sharded variable
+            is its `ShardedPlacement`.
     """
 
     def __init__(self, graph: tf.Graph, inputs: Sequence[object]) -> None:
@@ -60,12 +62,12 @@ class Lookahead:
         self._counts = collections.Counter(op for op, _ in self._uses)
 
     def upcoming(self) -> Iterator[Weight]:
-        """Yields the weights of the operations that have not been passed."""
+        """Yields the weights of the operations that the partitioner has not copied yet."""
         for _, weights in self._uses:
             yield from weights
 
     def pass_over(self, op: tf.Operation) -> None:
-        """Notes that an operation has been copied, and so have all before it."""
+        """Notes that the partitioner has copied an operation, and all operations before it."""
         passed = None
         while self._counts[op] and passed is not op:
             passed, _ = self._uses.popleft()
@@ -110,7 +112,11 @@ class Lookahead:
 
 
 def _needs_full_weights(op: tf.Operation, operands: Sequence[_Known]) -> bool:
-    """Returns whether it is a product or a convolution, or broadcasts a weight such as a bias."""
+    """Returns whether an operation needs its weights whole.
+
+    Matrix products and convolutions do, and so does an operation that broadcasts a weight, such as
+    a bias.
+    """
     if op.type not in operations.ELEMENTWISE:
         return op.type.startswith((*LIBRARY_CALLS, "BiasAdd"))
     shape = operations.static_shape(op.outputs[0])

@@ -57,7 +57,10 @@ class Unstash(Marker):
 
 
 def mark_gradient(gradient: tf.Tensor, number: int) -> tf.Tensor:
-    """Stands for the sum of a gradient over all ranks, until the partitioner replaces it."""
+    """Returns a marked copy of a gradient, which stands for the gradient's sum over all ranks.
+
+    The partitioner later replaces the marked operation by a reduce-scatter.
+    """
     marked = tf.raw_ops.Identity(input=gradient)
     attach(marked.op, ReducedGradient(number))
     return marked
@@ -77,7 +80,7 @@ def mark_with_shape(tensor: tf.Tensor, marker: Stash | Unstash, shape: Sequence[
 
 
 def is_pass(op: tf.Operation) -> bool:
-    """Returns whether it calls the forward or backward pass of a pipeline stage."""
+    """Returns whether an operation calls the forward or backward pass of a pipeline stage."""
     return (
         may_inline(op)
         and "_noinline" in op.graph._get_function(op.get_attr("f").name).cached_definition.attr
@@ -85,7 +88,10 @@ def is_pass(op: tf.Operation) -> bool:
 
 
 def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
-    """Returns a function's operations as traced, but with each gradient reduced once it exists."""
+    """Returns a function's operations in the order of tracing, but with gradients reduced early.
+
+    Each operation of `mark_gradient` is moved up to the point where its gradient is computed.
+    """
     ready: dict[tf.Operation, int] = {}
     for op in needed_operations(graph):
         if op.type in _CHEAP:
@@ -107,24 +113,27 @@ def may_inline(op: tf.Operation) -> bool:
 
 
 def is_collective(op: tf.Operation) -> bool:
-    """Returns whether it is part of a message of the executor."""
+    """Returns whether an operation belongs to a collective that the traced step already had."""
     return op.type != "Const" and "_tfdist_collective" in op.node_def.attr
 
 
 def writes(op: tf.Operation, index: int) -> bool:
-    """Returns whether it may change the variable that is one of its inputs."""
+    """Returns whether an operation may change the variable that is its input number `index`."""
     return op.inputs[index] in get_read_write_resource_inputs(op)[1]
 
 
 def is_weight(tensor: tf.Tensor) -> bool:
-    """Returns whether it is the value of a variable, in any dtype."""
+    """Returns whether a tensor is the value of a variable, possibly cast to another dtype."""
     while tensor.op.type == "Cast" or tensor.op.type in UNARY_IDENTITIES:
         tensor = tensor.op.inputs[0]
     return tensor.op.type == "ReadVariableOp"
 
 
 def is_float_cast(op: tf.Operation) -> bool:
-    """Returns whether it rounds to a dtype in which shards can be gathered."""
+    """Returns whether an operation is a rounding cast to a float dtype of at least 16 bits.
+
+    Shards can be gathered in such a dtype.
+    """
     if op.type != "Cast" or op.get_attr("Truncate"):
         return False
     dtype = op.outputs[0].dtype

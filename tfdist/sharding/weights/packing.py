@@ -26,7 +26,11 @@ def all_gather_packed(
     shapes: Sequence[Sequence[int]],
     after: Sequence[tf.Operation],
 ) -> list[tf.Tensor]:
-    """Returns the full tensors. The shards have one dtype, and only the message waits."""
+    """Gathers several tensors in one message, and returns the full tensors.
+
+    The shards must have the same dtype. The message waits for the operations in `after`, but
+    packing the shards does not.
+    """
     layouts = [RowLayout.of(shape, collectives.size) for shape in shapes]
     spans = _spans(layouts)
     with tf.device(collectives.device):
@@ -50,7 +54,8 @@ def reduce_scatter_packed(
 ) -> list[tf.Tensor]:
     """Returns this rank's shard of each sum.
 
-    The tensors have one dtype, and none is compressed. `number` is that of any of them.
+    The tensors must have the same dtype, and none may be compressed. `number` is what
+    `ShardCollectives.add_gradient` has returned for any one of the tensors.
     """
     size = collectives.size
     layouts = [RowLayout.of(tuple(tensor.shape), size) for tensor in tensors]

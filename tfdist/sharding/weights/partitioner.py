@@ -28,7 +28,7 @@ from tfdist.sharding.weights.variable import ShardedPlacement
 from tfdist.xla.scopes import Outside, outside_xla
 
 Value: TypeAlias = tf.Tensor | Lazy | PartialReduction | ShardedPlacement
-"""What stands for a tensor of the traced graph; a `ShardedPlacement` for a variable's handle."""
+"""What replaces a tensor of the traced graph; a `ShardedPlacement` replaces a variable's handle."""
 Results: TypeAlias = tuple[Sequence[Value], list[tf.Operation]]
 """The outputs of an operation, and the new operations that stand for its side effects."""
 
@@ -46,7 +46,8 @@ class Partitioner:
     anything else                                an all-gather, and the operation as it was
     ```
 
-    The last rule makes any model and any optimizer exact; the others only save memory and traffic.
+    The last rule makes any model and any optimizer exact; the other rules only save memory and
+    traffic.
 
     Args:
         schedule: The schedule of the current graph.
@@ -96,7 +97,7 @@ class Partitioner:
     def run(
         self, graph: tf.Graph, inputs: Sequence[Value], *, compiles_only_passes: bool = False
     ) -> list[tf.Tensor]:
-        """Returns the function's outputs."""
+        """Copies a traced function into the current graph, and returns its outputs in full."""
         with self._at_end:
             outputs, _ = self._inline(graph, inputs, compiles_only_passes)
             return [self._schedule.materialize(output) for output in outputs]
@@ -283,7 +284,10 @@ class Partitioner:
         return self._reads[variable]
 
     def _cast(self, op: tf.Operation, weight: Lazy) -> Lazy:
-        """Returns the same object for equal casts, so that they share their gathers."""
+        """Returns a weight cast to another dtype.
+
+        Equal casts of a weight return the same `Lazy`, so that they share one gather.
+        """
         dtype = op.outputs[0].dtype
         if (weight, dtype) not in self._casts:
 
@@ -314,7 +318,7 @@ class Partitioner:
                 return [], [copy_operation(op, operands, on_shards=True)]
 
     def _branch(self, op: tf.Operation, inputs: list[Value], after: list[tf.Operation]) -> Results:
-        """Partitions both branches of a condition on an update, such as that of loss scaling.
+        """Partitions both branches of an `If` that writes sharded variables, as in loss scaling.
 
         All ranks take the same branch, so it may communicate.
         """

@@ -15,13 +15,14 @@ from tfdist.xla.scopes import end_segment, is_compiled
 
 @dataclasses.dataclass(eq=False)
 class Lazy:
-    """A weight-sized tensor that is computed on demand, and only as a shard if that will do.
+    """A weight-sized tensor that is computed on demand, and only as a shard where that suffices.
 
     Attributes:
-        compute_shard: None if the shard must be cut out of the whole.
-        compute_full: None if the shards are gathered.
-        is_replicated: Whether it is known to be equal on all ranks, so that their shards make up
-            the whole.
+        compute_shard: Computes this rank's shard; None if the shard must be cut out of the full
+            tensor.
+        compute_full: Computes the full tensor; None if that is done by gathering the shards.
+        is_replicated: Whether the full tensor is known to be equal on all ranks, so that it can be
+            gathered from their shards.
         is_update: Whether it comes from a reduced gradient or optimizer state, which are only
             combined with replicated values.
         weight_dtype: Its dtype if it is a weight, or a cast of one; otherwise None.
@@ -45,7 +46,7 @@ class Packing(NamedTuple):
     """How weights share a message.
 
     Attributes:
-        max_bytes: The most that a block gathers, unless it has only one weight.
+        max_bytes: The limit on the bytes that a block gathers. A single weight may exceed it.
         upcoming: Yields the weights that the next operations use, in order.
     """
 
@@ -66,8 +67,9 @@ class _Block:
     """Consecutive operations, with the weights that they need and the gradients they produce.
 
     Attributes:
-        unused: The bytes of each weight that was gathered along with another, until it is used.
-        messages: The gradients that travel together.
+        unused: The size in bytes of each weight that was gathered early, in another weight's
+            message, and has not been used yet.
+        messages: The block's gradients, grouped by the reduce-scatter that sends them.
     """
 
     gathered_bytes: int = 0
@@ -77,7 +79,9 @@ class _Block:
 
 
 class Schedule:
-    """Divides a graph into blocks of about `block_bytes` of weights, and keeps two at a time.
+    """Divides a graph into blocks of operations that use about `block_bytes` of weights each.
+
+    The gathered weights of only two blocks are kept at a time.
 
     ```
     device    compute k-2 | compute k-1                      | compute k
@@ -104,7 +108,7 @@ class Schedule:
         self._after_message: list[tf.Tensor] = []
 
     def materialize(self, value: Lazy | tf.Tensor) -> tf.Tensor:
-        """Returns the full tensor, and gathers it unless one of the last two blocks has."""
+        """Returns the full tensor, which is reused if the current or previous block has it."""
         if not isinstance(value, Lazy):
             return value
         if value in self._current.unused:
@@ -129,7 +133,11 @@ class Schedule:
             return tf.gather(tf.reshape(full, layout[:2]), tf.range(rows.start, rows.stop))
 
     def reduce_scatter(self, gradient: tf.Tensor, shape: tuple[int, ...], number: int) -> Lazy:
-        """Returns the sum over all ranks, sent with the next block's gathers at the latest."""
+        """Returns a `Lazy` for the sum of a gradient over all ranks.
+
+        The reduce-scatter is sent when the sum is first needed, or at the latest when the next
+        block ends.
+        """
         gradient.set_shape(shape)
         messages = self._current.messages
         if not (messages and self._can_join(messages[-1], gradient, number)):
@@ -186,7 +194,10 @@ class Schedule:
         return gathered_bytes > 0 and gathered_bytes + size_bytes > self.packing.max_bytes
 
     def _take_companions(self, value: Lazy) -> list[Lazy]:
-        """Fills the current block with the next weights, and returns them."""
+        """Returns the upcoming weights to gather in the same message as `value`.
+
+        They are added to the current block until it is full. Without `packing`, there are none.
+        """
         if self.packing is None or value.weight_dtype is None:
             return []
         block = self._current
@@ -214,7 +225,11 @@ class Schedule:
             return [self.collectives.all_gather(shards[0], values[0].layout, values[0].shape)]
 
     def _shard_to_send(self, value: Lazy) -> tf.Tensor:
-        """Casts a weight for each gather, since the cast shards would be kept for the next."""
+        """Returns the shard to pass to an all-gather.
+
+        A weight is cast anew for each gather. A cached cast would stay in memory until the weight's
+        next gather.
+        """
         if value.is_weight and value.shard is None:
             return cast(Callable[[], tf.Tensor], value.compute_shard)()
         return self.shard(value, value.layout)
@@ -257,7 +272,10 @@ class Schedule:
     # Segments.
 
     def _cut_if_half_used(self) -> None:
-        """Gives the previous block's gradients a segment of their own to overlap with."""
+        """Starts a new compiled segment once half of the current block's weights have been used.
+
+        The reduce-scatter of the previous block's gradients can then overlap with that segment.
+        """
         block = self._current
         is_half_used = 2 * sum(block.unused.values()) <= block.gathered_bytes
         if is_half_used and self._previous.messages and self._segment and is_compiled():
@@ -275,6 +293,10 @@ class Schedule:
         self._segment = []
 
     def _wait_for_next_message(self) -> None:
-        """Holds back a new segment, since NCCL waits for all kernels that are queued before it."""
+        """Delays the new segment until the next message has been queued.
+
+        NCCL waits for all kernels that were queued before a message, so the two could not overlap
+        otherwise.
+        """
         if self.packing is not None and is_compiled():
             self._after_message = self.collectives.once_next_is_queued(self._previous_end)

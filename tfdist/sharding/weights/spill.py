@@ -21,10 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 class Spill:
-    """The values that a process keeps in `TMPDIR`.
+    """Stores tensors of this process on disk, in `TMPDIR`.
 
-    They share one file without a name, so a process that is killed leaves nothing behind. The file
-    is deleted with its last value.
+    The tensors share one file without a name, so a process that is killed leaves nothing behind.
+    The file is deleted when its last tensor is dropped.
     """
 
     def __init__(self, local_ranks: int = 1) -> None:
@@ -37,7 +37,10 @@ class Spill:
         self._file: Callable[[], _File | None] = lambda: None
 
     def keep(self, value: tf.Tensor) -> Callable[[], tf.Tensor]:
-        """Returns a function that reads the value, which stays in memory if the disk is short."""
+        """Writes a value to the file, and returns a function that reads it back.
+
+        If the write fails, as on a full disk, the value stays in memory instead.
+        """
         try:
             file = self._file() or _File(self._local_ranks)
             self._file = weakref.ref(file)
@@ -48,7 +51,7 @@ class Spill:
 
 
 class _File:
-    """A temporary file, in which a value takes the place of a dropped one of the same size.
+    """A temporary file that reuses the space of a dropped value for a new value of the same size.
 
     It does not use the file's position, which threads and forked children share.
     """

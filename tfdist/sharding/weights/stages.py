@@ -1,4 +1,4 @@
-"""Weight sharding for pipelines over ranks."""
+"""Weight sharding for pipelines whose stages run on different ranks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class StageWeightSharding(WeightSharding, StageWeights):
     """Shards the weights and optimizer state of each stage over its replicas.
 
     A rank holds an empty shard of each variable of another stage. In `evaluate` and `predict` every
-    rank runs all layers, so for those the weights are sharded over all ranks. Each traced step
+    rank runs all layers, so in those calls the weights are sharded over all ranks. Each traced step
     therefore has its own arrangement of shards, and restores it before it runs.
 
     Args:
@@ -116,7 +116,10 @@ class StageWeightSharding(WeightSharding, StageWeights):
     def _arrangement(
         self, variables: Sequence[ShardedPlacement]
     ) -> list[tuple[ShardedPlacement, int, int]]:
-        """Returns each variable with the arguments of its `arrange` for the traced step."""
+        """Returns each variable with the number of shards and this rank's shard index.
+
+        These are the arguments of `ShardedPlacement.arrange` for the step that is being traced.
+        """
         size = self._collectives.size
         no_shard = size  # the index past the last shard has no rows
         arrangement = []

@@ -25,14 +25,19 @@ Operand: TypeAlias = Lazy | tf.Tensor
 
 
 class PartialReduction(NamedTuple):
-    """A reduction of this rank's shard, such as a squared norm. `finish` combines all ranks'."""
+    """A reduction, such as a squared norm, that so far covers only this rank's shard.
+
+    `finish` takes the `local` results of all ranks, and returns the result for the full tensor.
+    """
 
     local: tf.Tensor
     finish: Callable[[tf.Tensor], tf.Tensor]
 
 
 class TensorRules:
-    """Computes on shards where that is exact, and defers what is cheaper to recompute than to keep.
+    """Runs operations on shards where that gives the exact result.
+
+    A weight-sized tensor that is cheaper to recompute than to keep is computed only when needed.
 
     Args:
         schedule: The schedule of the current graph.
@@ -97,7 +102,11 @@ class TensorRules:
         return None
 
     def operand(self, value: Operand, shape: tuple[int, ...], layout: RowLayout) -> tf.Tensor:
-        """Returns what an elementwise operation on shards takes in place of an input."""
+        """Converts an input for an elementwise operation that runs on shards of `shape`.
+
+        An input with one element becomes a scalar. Any other input is broadcast to `shape`, and
+        this rank's shard is returned.
+        """
         value_shape = value.shape if isinstance(value, Lazy) else static_shape(value)
         if value_shape == shape:
             return self._schedule.shard(value, layout)
@@ -133,9 +142,10 @@ class TensorRules:
     def _source(
         self, op: tf.Operation, inputs: Sequence[Operand], shape: tuple[int, ...]
     ) -> Lazy | None:
-        """Defers a tensor of the size of a weight that is computed from small inputs.
+        """Returns a `Lazy` for a weight-sized result that is computed from small inputs.
 
-        Examples are LoRA's product, a constant and a densified gradient.
+        Examples are LoRA's product, a constant and a densified gradient. Returns None for any other
+        operation.
         """
         result = self._deferred(op, inputs, shape)
         full = self._schedule.materialize

@@ -37,13 +37,13 @@ class _GraphInfo(Record):
 
 
 class HandleInfo(Record):
-    """The placement behind the handle of a sharded variable."""
+    """Links the handle of a sharded variable to its `ShardedPlacement`."""
 
     sharded = Field["ShardedPlacement"]()
 
 
 class Store(Protocol):
-    """What a variable needs of the other ranks; see `ShardStore`."""
+    """The part of `ShardStore` through which a sharded variable reaches the other ranks."""
 
     num_shards: int
     shard_index: int
@@ -60,7 +60,9 @@ class Store(Protocol):
 
 
 class ShardedPlacement(Placement):
-    """Takes over the values of a variable, and leaves it empty. They are in one of three places.
+    """Stores the value of a sharded variable, and leaves the variable itself empty.
+
+    The value is in one of three places:
 
     - On the host, after it was created or assigned: in memory, or in a temporary file.
     - In the variable, after code outside of a step needed it on the device, such as `generate` or
@@ -71,17 +73,20 @@ class ShardedPlacement(Placement):
     Args:
         variable: A variable that has one copy.
         store: The store of its shards.
-        spills: Whether the values of a weight wait in a file. Those of optimizer state always do,
-            since it is several times as large.
+        spills: Whether a weight's full value is kept in a temporary file instead of host memory.
+            Optimizer state always spills, since it is several times as large.
 
     Attributes:
         shard: This rank's rows.
-        span: The elements in `shard`, which need not yet be those that `arrange` has asked for.
+        span: The range of the flattened variable that `shard` holds. It differs from `target_span`
+            until the store has moved the shards.
         backup: A copy of another rank's shard in host memory; empty without redundancy.
-        backup_span: The elements in `backup`.
+        backup_span: The range of the flattened variable that `backup` holds.
         stage: For a weight of a pipeline, the index of the ranks that train it.
-        number: What all ranks call it; None until they have used it together.
-        constant: The value of all elements, if it is optimizer state that has only one.
+        number: The number by which all ranks refer to the variable; None until it is registered
+            with the store.
+        constant: For optimizer state whose elements are all equal, such as zeros: that value.
+            Otherwise None.
         is_changed: Whether its whole value may be newer than the shards.
     """
 
@@ -210,9 +215,10 @@ class ShardedPlacement(Placement):
 
     @contextlib.contextmanager
     def temporarily_on_device(self) -> Iterator[None]:
-        """Returns a context that frees the device's value at its end, if that was only read.
+        """Returns a context that undoes a `materialize` within it, unless the value was changed.
 
-        If the contexts of several threads overlap, the last one to end frees it.
+        If the contexts of several threads overlap, the last one to end frees the value on the
+        device.
         """
         with self._contexts_lock:
             if not self._num_contexts:
@@ -229,7 +235,11 @@ class ShardedPlacement(Placement):
                     leave_device()
 
     def _prepare_to_leave_device(self) -> Callable[[], None]:
-        """Returns a function that moves the value to the host, if it has since been only read."""
+        """Returns a function that moves the full value from the device back to the host.
+
+        That function does nothing if the value was on the device before this call, or may have been
+        changed since.
+        """
         was_on_device = self.is_on_device
         version = self._version
         full_state = self._on_host, self.constant, self.is_changed
@@ -270,7 +280,10 @@ class ShardedPlacement(Placement):
         self.is_changed = False
 
     def release(self) -> None:
-        """Makes it an ordinary variable for good; another feature has given it a placement."""
+        """Turns the variable back into an ordinary one for good, with its full value.
+
+        Call this when another feature has given the variable a different placement.
+        """
         self.materialize()
         variable: tf.Variable = self.variable()
         first_copy(variable).__class__ = ResourceVariable
@@ -284,7 +297,7 @@ class ShardedPlacement(Placement):
         tf.raw_ops.AssignVariableOp(resource=self.shard.handle, value=shard)
 
     def hold(self, values: np.ndarray | tf.Tensor) -> None:
-        """Takes the shard that `arrange` has asked for, which outdates the backup."""
+        """Stores `values` as the shard that `arrange` has asked for, and marks the backup stale."""
         self.set_shard(values)
         self.span = self.target_span
         self._held_shape = self.shard_shape
@@ -294,7 +307,7 @@ class ShardedPlacement(Placement):
         return None if self.store.is_fixed else self.snapshot_holding()
 
     def snapshot_holding(self) -> Callable[[], None]:
-        """Returns a function that restores this rank's values, and which elements they are."""
+        """Returns a function that restores this rank's current shard, backup and full value."""
         shard = read_copy(self.shard)
         backup = read_copy(self.backup)
         full = self.read() if self.is_on_device else None
@@ -349,7 +362,11 @@ class ShardedPlacement(Placement):
         self.store.back_up([self])
 
     def note_use(self, *, in_step: bool) -> None:
-        """Refuses a function that needs it both whole and sharded."""
+        """Records whether the function being traced uses the variable inside or outside of a step.
+
+        Raises `UnsupportedStepError` if it does both, since the variable cannot be sharded and
+        whole at once.
+        """
         graph = tf.compat.v1.get_default_graph()
         while graph.outer_graph.building_function:
             graph = graph.outer_graph
@@ -394,7 +411,8 @@ class _Mirrored(MirroredVariable):
 class _Intercepted(ResourceVariable):
     """The device's copy of a sharded variable.
 
-    Every operation on a variable asks for its handle.
+    Every operation on a variable asks for its handle, so `handle` is where the full value is
+    fetched for code outside of a step.
     """
 
     @property
@@ -454,8 +472,8 @@ class _Intercepted(ResourceVariable):
 def _materialize_in_each_call(sharded: ShardedPlacement) -> None:
     """Makes each call of the function that is being traced materialize a variable.
 
-    Tracing is too early: Keras traces layers only to learn their shapes, and steps may run between
-    two calls.
+    Materializing it during tracing would be too early: Keras traces layers only to learn their
+    shapes, and steps may run between two calls.
     """
     sharded.note_use(in_step=False)
     graph = tf.compat.v1.get_default_graph()

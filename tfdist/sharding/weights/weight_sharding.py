@@ -60,9 +60,10 @@ class _GraphInfo(Record):
 class WeightSharding(Weights, Recoverable):
     """Each rank holds a shard of every large weight, of its gradient and of its optimizer state.
 
-    A step is traced as if weights were replicated, and its graph is then partitioned. So neither
-    the model nor the optimizer is changed, or even known. Between steps the shards are in the care
-    of the store. If that divides them among other ranks, the step is traced again.
+    A step is traced as if weights were replicated, and its graph is then partitioned. So this needs
+    no change to the model or the optimizer, and no knowledge of them. Between steps, the
+    `ShardStore` manages the shards. If the store moves the shards to a different set of ranks, the
+    step is traced again.
 
     Reference:
         Rajbhandari et al. 2019, arXiv 1910.02054, section 5.3; Zhao et al. 2023, arXiv 2304.11277.
@@ -220,7 +221,10 @@ class WeightSharding(Weights, Recoverable):
             self._collectives.states = []
 
     def _trace_without_running(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
-        """Creates the variables of a joining worker's trial step, which would not fit in memory."""
+        """Traces a joining worker's trial step to create its variables, and returns zeros.
+
+        The step is not run, since it would not fit in memory with unsharded weights.
+        """
         with self._in_step():
             graph = self._trace(step, run_phases)
         graph_state().pop("barrier", None)
@@ -333,8 +337,8 @@ class WeightSharding(Weights, Recoverable):
 class TableSharding(WeightSharding):
     """Shards only large embedding tables, and only until `fit` ends; for `shard_optimizer`.
 
-    Most optimizers change every row in every step, so all of a replicated table would have to be
-    gathered each time.
+    Most optimizers change every row in every step. If the table were replicated, the ranks would
+    have to gather all of its updated rows after each step.
     """
 
     _keeps_full = True

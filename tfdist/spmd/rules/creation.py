@@ -17,7 +17,10 @@ def _of_shape(op: Operands) -> Signature:
 
 @rule("Range")
 def _range(op: Operands) -> Signature:
-    """Gives only the output's length. The range is computed in full, and sliced where needed."""
+    """Infers the length of a range, but does not shard the operation.
+
+    The range is computed in full, and sliced where needed.
+    """
     (start,), (limit,), (delta,) = map(op.sizes, range(3))
     length = divide(add(limit, multiply(start, -1)), delta)
     if not isinstance(length, Multiple) or (length.factor or 0) <= 0:

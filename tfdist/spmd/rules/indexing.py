@@ -13,7 +13,7 @@ from tfdist.spmd.signature import Signature
 
 
 class _Range(NamedTuple):
-    """What a slice with stride 1 takes of one axis.
+    """The part of one axis that a slice with stride 1 takes.
 
     Attributes:
         axis: The axis of the input.
@@ -84,7 +84,10 @@ def _strided_slice_gradient(op: Operands) -> Signature:
 
 
 def _ranges(op: Operands, shape: Shape) -> list[_Range | None]:
-    """Describes each axis of a strided slice's result; None for a new or strided one."""
+    """Returns a `_Range` for each axis of a strided slice's result.
+
+    The entry is None for a new axis, and for an axis whose stride may not be 1.
+    """
     count = len(op.sizes(1))
     ellipsis = op.attr("ellipsis_mask") or 1 << count
     new_axes = op.attr("new_axis_mask") & ~ellipsis

@@ -29,9 +29,9 @@ _FUNCTIONS = (
 
 
 def is_per_sample_model(model: keras.Model) -> bool:
-    """Returns whether rules show that a model's layers and unreduced losses treat samples alone.
+    """Returns whether the rules prove that a model processes each sample independently.
 
-    Losses that have a reduction are not checked against the rules here.
+    This checks the model's layers, and those of its losses that have no reduction.
     """
     if has_user_code(model):
         return False
@@ -44,7 +44,10 @@ def is_per_sample_model(model: keras.Model) -> bool:
 
 
 def _is_per_sample_layer(layer: keras.layers.Layer, outer_ranks: Ranks) -> bool:
-    """Checks a layer and its sublayers; `outer_ranks` are the input ranks of its wrapper."""
+    """Returns whether a layer and its sublayers process each sample independently.
+
+    `outer_ranks` are the input ranks of the layer that wraps this one.
+    """
     is_per_sample = KERAS_RULES.get(type(layer).__name__)
     if is_per_sample is None or {"call", "predict_step"} & vars(layer).keys():
         return False
@@ -173,7 +176,10 @@ def _recurrent(layer: keras.layers.Layer, ranks: Ranks) -> bool:
 
 @keras_rule("CategoryEncoding Discretization HashedCrossing Hashing IntegerLookup StringLookup")
 def _encoding(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Refuses a vector where tokens are counted, since the whole vector is then one sample."""
+    """Refuses an input of rank 1 if the layer counts tokens.
+
+    The layer would treat the whole vector as one sample.
+    """
     return 1 not in ranks or layer.output_mode not in ("count", "multi_hot", "tf_idf")
 
 
@@ -190,7 +196,10 @@ def _has_normalizer(column: object) -> bool:
 
 @keras_rule("MelSpectrogram")
 def _audio(layer: keras.layers.Layer, ranks: Ranks) -> bool:
-    """Refuses unbatched audio, and decibels, which are clipped relative to the batch's maximum."""
+    """Refuses unbatched audio, and output in decibels.
+
+    Decibels are clipped relative to the maximum of the whole batch.
+    """
     return 1 not in ranks and not layer.power_to_db
 
 

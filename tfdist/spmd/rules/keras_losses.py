@@ -1,7 +1,7 @@
 """Rules that say whether a built-in Keras loss or metric function treats each sample alone.
 
-They decide cases that the rules for single operations cannot, such as labels of unknown rank. A
-function without a rule is analyzed like the user's code.
+These rules decide cases that the rules for single operations cannot, such as labels of unknown
+rank. A function without a rule is analyzed like the user's code.
 """
 
 import inspect
@@ -31,7 +31,10 @@ def is_per_sample_loss(wrapper: object, rank: int | None) -> bool:
 
 
 def is_per_sample_function(function: object) -> bool:
-    """Returns whether a plain loss or metric function, with default arguments, is per sample."""
+    """Returns whether a rule shows that a loss or metric function treats each sample alone.
+
+    The function is assumed to be called with its default arguments.
+    """
     if not inspect.isfunction(function) or not is_keras_module(str(function.__module__)):
         return False
     return function.__name__ in KERAS_RULES and KERAS_RULES[function.__name__](function, {None})

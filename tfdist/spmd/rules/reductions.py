@@ -27,7 +27,10 @@ def _reduce(op: Operands) -> Signature:
 
 
 def _undo_broadcast(op: Operands, are_summed: tuple[bool | None, ...]) -> Signature:
-    """Labels the sum in the gradient of a broadcast, where only some summed axes are known."""
+    """Returns the signature of the sum in the gradient of a broadcast.
+
+    For some axes it is known only at run time whether they are summed. Those axes are not sharded.
+    """
     if any(consumer.type != "Reshape" for consumer in op.op.outputs[0].consumers()):
         raise UnknownError
     dynamic = [axis for axis, is_summed in enumerate(are_summed) if is_summed is None]

@@ -57,15 +57,21 @@ def keras_rule(names: str) -> Callable[[KerasRule], KerasRule]:
 
 
 def labels(rank: int, without: Collection[int] = ()) -> list[Hashable]:
-    """Labels each axis by its position, and the axes in `without` by None: never sharded."""
+    """Labels each axis by its position, except that the axes in `without` get None.
+
+    An axis labeled None is never sharded. For example, `labels(3, [1])` is `[0, None, 2]`.
+    """
     return [None if axis in without else axis for axis in range(rank)]
 
 
 def leading(count: int, rank: int) -> list[Hashable]:
-    """Labels only the first `count` axes."""
+    """Labels the first `count` axes by their position, and the remaining axes by None."""
     return labels(rank, range(count, rank))
 
 
 def broadcast(shape: Shape, rank: int) -> list[Hashable]:
-    """Labels axes by their position after broadcasting to a rank."""
+    """Labels each axis by the position that it has after broadcasting to `rank` axes.
+
+    An axis of length 1 gets None. For example, shape `(5, 1)` and rank 3 give `[1, None]`.
+    """
     return [None if dim == 1 else axis for axis, dim in enumerate(shape, rank - len(shape))]

@@ -79,7 +79,11 @@ def _reshape(op: Operands) -> Signature:
 
 
 def _reshaped(op: Operands) -> tuple[Shape, bool]:
-    """Returns the result's shape, and whether it rests on an assumption that must be checked."""
+    """Returns the shape of a reshape's result, and whether a run-time check is needed.
+
+    The check is needed if the -1 in the target shape is only assumed to be a multiple of the batch
+    size.
+    """
     sizes = op.sizes(1)
     if -1 not in sizes:
         return sizes, False
@@ -126,7 +130,7 @@ def _blocks_after_reshape(source: Shape, sharding: Sharded, shape: Shape, axis: 
 
 
 def rows_per_sample(dim: Dim, sharding: Sharded) -> int | None:
-    """Returns how many consecutive elements of a sharded axis belong to one sample."""
+    """Returns how many consecutive rows of a sharded axis belong to a sample; None if unknown."""
     factor = factor_of(dim, sharding.batch)
     return factor // sharding.blocks if factor else None
 
@@ -149,7 +153,11 @@ def _concatenate(op: Operands) -> Signature:
 
 
 def _concatenated_blocks(op: Operands, axis: int) -> int | None:
-    """Returns the result's number of blocks if whole batches of one size are joined; else None."""
+    """Returns the number of blocks (see `Sharded`) in the result of a concatenation.
+
+    Returns None unless the inputs are joined along the sharded axis of one batch, and have the same
+    number of rows per sample.
+    """
     shardings = [op.sharding(index) for index in range(len(op) - 1)]
     first = next(filter(None, shardings), None)
     if first is None:

@@ -2,5 +2,6 @@
 
 Start with `base`: ranks take local steps, and synchronize at the end of each round. `averaging`
 adds weight averaging, on which `periodic`, `streaming` and `federated` build. `stale` exchanges
-delayed gradients instead. `registry` maps settings to policies.
+delayed gradients instead, and `parameter_server` implements `Asynchronous`. `registry` maps
+settings to policies.
 """

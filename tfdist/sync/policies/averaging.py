@@ -123,7 +123,7 @@ class WeightAveraging(LocalStepPolicy):
         self._localize_slots()
 
     def _slots(self) -> list[tf.Variable]:
-        """Returns the state of all optimizers that rounds do not average."""
+        """Returns the optimizer variables that are not averaged at the end of a round."""
         averaged = set(map(id, self._moving_averages()))
         slots = []
         for optimizer in optimizers_of(self._model):
@@ -156,20 +156,23 @@ class WeightAveraging(LocalStepPolicy):
         self._has_local_slots = True
 
     def _localize_weights(self) -> None:
-        """Marks state as per-rank after a round's first step, which may build the optimizer."""
+        """Marks the weights and the optimizer state as differing between ranks.
+
+        This happens after a round's first step, since that step may build the optimizer.
+        """
         if self.steps == 1 or placement_of(self._weights[0]).key != PER_RANK.key:
             self._place_weights(PER_RANK)
             self._localize_slots()
 
     def _place_weights(self, placement: Placement) -> None:
-        """Sets the placement of the weights, except those that a pipeline over ranks owns."""
+        """Sets the placement of the weights, except those that only one pipeline stage holds."""
         weights = [*self._weights, *self._moving_averages()]
         set_placement(
             [weight for weight in weights if not isinstance(placement_of(weight), Owned)], placement
         )
 
     def _fragments(self) -> list[slice]:
-        """Returns the weights of each outer optimizer."""
+        """Returns the slice of the trainable weights that each outer optimizer updates."""
         return [slice(0, len(self._model.trainable_weights))]
 
     def _end_round(self) -> None:
@@ -263,7 +266,7 @@ class OuterOptimizer:
         return [variable.shape for variable in self._variables] == [value.shape for value in start]
 
     def step(self, start: list[tf.Tensor], deltas: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Takes a step from these weights; returns those after it."""
+        """Applies `deltas` as gradients to the weights `start`, and returns the new weights."""
         for variable, value in zip(self._variables, start, strict=True):
             variable.assign(value)
         pairs = list(zip(deltas, self._variables, strict=True))
@@ -277,7 +280,10 @@ class OuterOptimizer:
 
 
 def restored(own: tf.Tensor, saved: np.ndarray) -> tf.Tensor:
-    """Returns the saved value, unless this rank has only a placeholder for it."""
+    """Returns `saved` as a tensor, or `own` if that is empty.
+
+    A rank has only an empty placeholder for a weight of another pipeline stage.
+    """
     return tf.constant(saved) if own.shape.num_elements() else own
 
 

@@ -1,4 +1,8 @@
-"""The base class of sync policies under which ranks take local steps."""
+"""The base class of sync policies under which ranks take local steps.
+
+A local step is one whose gradients are not all-reduced over the whole job. A round is the local
+steps between two synchronizations.
+"""
 
 from __future__ import annotations
 
@@ -126,13 +130,16 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         _forget_shared_trace(arguments["self"])
 
     def _period(self, model: keras.Model) -> int:
-        """Returns the interval in steps at which `end_steps` has work; 0 if never in an epoch."""
+        """Returns the number of steps between two calls of `end_steps` that have work to do.
+
+        Returns 0 if `end_steps` has no work within an epoch.
+        """
         return 0
 
     def _shorten_executions(self, model: keras.Model) -> None:
-        """Lowers `steps_per_execution` to a divisor of the period.
+        """Lowers `steps_per_execution` to a divisor of `_period`.
 
-        An execution cannot be interrupted to synchronize.
+        Keras runs that many steps in one call, which cannot be interrupted to synchronize.
         """
         requested = 1
         if getattr(model, "steps_per_execution", None) is not None:
@@ -211,7 +218,11 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         self.exchange_s += time.perf_counter() - start_s
 
     def _reduce_round(self) -> None:
-        """All-reduces before it assigns any variable, since a rank may be lost in a collective."""
+        """All-reduces the round's weight changes, metrics and statistics, and applies the results.
+
+        No variable is assigned until the all-reduces have finished, since a rank may be lost during
+        a collective.
+        """
         share = self._group.round_barrier(self._purpose, self.samples)
         deltas = self._deltas(share)
         written = list(map(self._peers.held, self._statistics()))
@@ -232,7 +243,8 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
     def _begin_exchange(self, packed: np.ndarray, number: int) -> Future[np.ndarray]:
         """Starts the all-reduce of what `pack_weighted` returned.
 
-        Each number has its own residuals.
+        `number` identifies the message, such as a fragment's index. Compression keeps separate
+        residuals for each number.
         """
         if len(packed) == 1:  # a stage has no weight of this fragment
             return resolved(packed)
@@ -302,7 +314,10 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         return saved
 
     def load_state_dict(self, model: keras.Model, saved: Mapping[str, np.ndarray], /) -> None:
-        """Resumes from a checkpoint; that of another policy is accepted only between rounds."""
+        """Resumes from a checkpoint.
+
+        A checkpoint of another policy is accepted only if it was saved between rounds.
+        """
         if "round" not in saved:
             return
         tag = self._checkpoint_tag()

@@ -22,10 +22,11 @@ from tfdist.sync.federated_averaging import FederatedAveraging
 class ClientInput(BatchSource):
     """The batch source of a round: this rank's clients, one after the other.
 
-    Unless clients are simulated, `dataset` is the data of the only one.
+    Unless clients are simulated, this rank is the only client here, and the argument `dataset` is
+    its data.
 
-    A client's shuffle order depends only on how many rounds it has taken part in, on any rank and
-    before any resumption.
+    A client's shuffle order depends only on how many rounds it has taken part in, whichever ranks
+    trained it, and including the rounds before a resumption from a checkpoint.
 
     Attributes:
         rank: This rank's index among the `size` ranks that share the round's clients; None if it
@@ -81,7 +82,11 @@ class ClientInput(BatchSource):
         return steps
 
     def sampled(self, round_number: int) -> list[int]:
-        """Returns the indices of the local clients that take part in a round, on any rank."""
+        """Returns the indices in `client_datasets` of the clients that take part in a round.
+
+        Simulated clients are included whichever rank trains them. If this rank is itself a client,
+        the result is `[0]` or empty.
+        """
         count = len(self._clients) if self._is_simulated else self.size
         drawn = sample_clients(count, self._sync.fraction, self._sync.seed, round_number)
         if self._is_simulated:
@@ -99,7 +104,7 @@ class ClientInput(BatchSource):
         return assign_clients(steps, self.size)[self.rank]
 
     def checksum(self) -> int:
-        """Identifies these clients and their numbers of steps."""
+        """Returns a checksum of this rank's clients in this round, and their numbers of steps."""
         return zlib.crc32(str([(client, self.steps[client]) for client in self.clients()]).encode())
 
     @property
@@ -126,7 +131,10 @@ class ClientInput(BatchSource):
         return in_order(functools.reduce(tf.data.Dataset.concatenate, parts))
 
     def fast_forward(self, clients: Iterable[int]) -> None:
-        """Replays the clients' reshuffles of earlier rounds that this process has not read."""
+        """Advances the clients' shuffle orders past the rounds that this process has not read.
+
+        Those rounds ran on other ranks, or before the job was resumed.
+        """
         # Counting may read the data, which comes first in any run.
         _ = self.steps
         epochs = int(self._sync.local_epochs)
@@ -155,7 +163,10 @@ class ClientInput(BatchSource):
         self._missed.subtract(clients)
 
     def end_reading(self, iterator: tf.data.Iterator) -> None:
-        """Reads past the last batch, so that a reshuffle there does not depend on prefetching."""
+        """Reads past the last batch, if any client's data is shuffled.
+
+        Reaching the end may trigger a reshuffle, which must not depend on how far prefetching got.
+        """
         if self._shuffled:
             iterator.get_next_as_optional()
 

@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 class FederatedRounds(WeightAveraging):
-    """Trains this rank's clients one after the other, each from the weights of the round."""
+    """Trains this rank's clients one after the other, each from the round's initial weights."""
 
     has_client_data = True
     # Whether a checkpoint within a round resumes at its start, since ranks had other clients.
@@ -108,9 +108,10 @@ class FederatedRounds(WeightAveraging):
             check_own_batch(first, self._group, "FederatedAveraging")
 
     def _share_clients(self) -> None:
-        """Notes the ranks of the next round while all agree on them.
+        """Records this rank's index and the number of ranks, which divide the next round's clients.
 
-        A joining worker takes part from its second round on.
+        This is called at points where all ranks agree on who is in the job. A joining worker takes
+        part from its second round on.
         """
         self._input.rank = None if self._group.is_joining else self._peers.rank
         self._input.size = self._peers.size
@@ -216,9 +217,10 @@ class FederatedRounds(WeightAveraging):
             self._taken += clients
 
     def _retrain_lost_clients(self, taken: list[int]) -> None:
-        """Shares out the round's clients that no remaining rank has taken.
+        """Divides the clients of lost ranks among the remaining ranks, and trains this rank's part.
 
-        No callback sees their steps.
+        `taken` lists the clients that this rank has already trained in this round. Callbacks are
+        not called for the additional steps.
         """
         # Another loss has undone what earlier retraining had counted.
         self._runner.state.restore(self._client_state)
@@ -326,8 +328,9 @@ class FederatedRounds(WeightAveraging):
     def _restore(self, model: keras.Model, saved: Mapping[str, np.ndarray]) -> None:
         """Restores the state of the round and of this rank's clients.
 
-        Within a round it is called twice: callbacks begin the epoch with the common weights, and
-        then the clients continue.
+        For a checkpoint from the middle of a round, this is called twice. The first call restores
+        the round's initial weights, with which callbacks begin the epoch. The second call restores
+        the clients' progress.
         """
         self._rounds.assign(int(saved["rounds"]))
         # The next `fit` may read this rank's own data too.

@@ -16,7 +16,7 @@ class InFlight(NamedTuple):
 
 
 def resolved(total: np.ndarray) -> Future[np.ndarray]:
-    """Returns the future of an all-reduce whose result comes from a checkpoint."""
+    """Returns a future that already has its result, such as a total from a checkpoint."""
     future = Future[np.ndarray]()
     future.set_result(total)
     return future
@@ -30,7 +30,11 @@ def pack(values: list[tf.Tensor]) -> tf.Tensor:
 
 
 def pack_weighted(means: list[tf.Tensor], samples: int | tf.Tensor | None) -> tf.Tensor:
-    """Packs means times their number of samples, followed by that number; 1 if it is unknown."""
+    """Packs `means`, multiplied by `samples`, into one vector, and appends `samples`.
+
+    After an all-reduce, dividing by the last element gives the weighted mean. If `samples` is None,
+    1 is used.
+    """
     weight = tf.ones([1]) if samples is None else tf.cast(tf.reshape(samples, [1]), tf.float32)
     return tf.concat([pack(means) * weight, weight], 0)
 

@@ -92,7 +92,8 @@ class PeriodicAveraging(WeightAveraging):
     def _share_of_host(self, ranks: NamedSubgroup, samples: tf.Tensor | None) -> tf.Tensor:
         """Returns this rank's share of its host's samples.
 
-        It is the step's barrier too: waiting here for a busy rank has no time-out.
+        The all-gather of the counts also serves as the step's barrier, because it waits for a busy
+        rank without a time-out.
         """
         number = self._runner.context.step.num_reductions if self._runner.context.step else 0
         with outside_xla(), tf.device("CPU:0"), distinct(number):

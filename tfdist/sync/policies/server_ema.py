@@ -15,7 +15,7 @@ from tfdist.step.model_partition import ModelPartition
 
 
 def check_ema(optimizer: keras.optimizers.Optimizer) -> None:
-    """Refuses to overwrite weights within a round."""
+    """Refuses `ema_overwrite_frequency`, which would overwrite the weights within a round."""
     for inner in nested(optimizer):
         if not getattr(inner, "use_ema", False):
             continue

@@ -1,4 +1,4 @@
-"""The checkpoint state of a sync policy that acts on each stage of a pipeline over ranks."""
+"""The checkpoint state of a sync policy in a pipeline whose stages run on different ranks."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ _PACKED = re.compile(r"sums|weights|(sent|then|square)[\d.]+")
 
 
 class StageState:
-    """A policy's state, saved as if each pipeline were one rank, so that any cut can resume.
+    """Saves and loads a policy's state as if each pipeline were one rank.
 
-    Only all-reduces in flight need the same cut.
+    So a job can resume with a different cut, that is, another division of the layers into stages.
+    Only the all-reduces that were in flight need the same cut to be restored.
     """
 
     has_local_steps = True
@@ -35,7 +36,10 @@ class StageState:
         self.has_local_state = policy.has_local_state
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
-        """Returns each array from the first stage that has more than a placeholder for it.
+        """Returns the policy's state, with each array supplied by one stage.
+
+        That is the first stage that has the array's values. An empty placeholder, which a stage has
+        for a weight of another stage, does not count.
 
         This is a collective: every rank must call it.
         """

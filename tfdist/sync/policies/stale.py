@@ -143,7 +143,11 @@ class StaleGradients(LocalStepPolicy):
         return self._statistics()
 
     def repair(self) -> None:
-        """Starts as a `fit` does, from the mean weights and rank 0's optimizer state."""
+        """Makes the ranks equal again after the set of ranks has changed.
+
+        Gradients in flight are dropped, as at the start of a `fit`. All ranks continue from their
+        mean weights and from rank 0's optimizer state.
+        """
         super().repair()
         self._in_flight = {}
         self._mean_squares = {}

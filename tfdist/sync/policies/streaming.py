@@ -19,7 +19,10 @@ from tfdist.sync.policies.periodic import PeriodicAveraging
 
 
 class StreamingRounds(PeriodicAveraging):
-    """A policy that all-reduces one weight fragment, and applies it when the next is due."""
+    """A policy that divides the weights into fragments, and all-reduces them in turn.
+
+    Each all-reduce runs in the background. Its result is applied when the next fragment is due.
+    """
 
     def __init__(self, sync: LocalSGD, runner: StepRunner) -> None:
         super().__init__(sync, runner)
@@ -57,9 +60,11 @@ class StreamingRounds(PeriodicAveraging):
         self._reset_turns()
 
     def _deltas(self, share: float) -> list[tf.Tensor]:
-        """Returns the changes left to send, which are none unless ranks were cut off.
+        """Returns the weight changes that the fragments have not sent; normally an empty list.
 
-        In that case some ranks may have applied one more fragment than others.
+        Changes remain only if the job needs repair, as after a lost rank. Some ranks may then have
+        applied one more fragment than other ranks, so all first take rank 0's initial weights and
+        outer optimizer state.
         """
         if not self._has_diverged:
             return []
@@ -124,7 +129,10 @@ class StreamingRounds(PeriodicAveraging):
         return self._slices
 
     def _send(self, index: int) -> None:
-        """Applies the fragment in flight, and sends the next one unless no step has changed it."""
+        """Applies the fragment in flight, and starts the all-reduce of fragment `index`.
+
+        Nothing is sent if no step has run since that fragment was last sent.
+        """
         self._drain()
         self._receive()
         steps, samples = self._sent_at[index]

@@ -18,7 +18,7 @@ class _Taken(NamedTuple):
 
 
 class BatchQueue:
-    """Hands out the numbers of an epoch's batches, so that each arrives once.
+    """Hands out the numbers of an epoch's batches, so that each batch is trained on once.
 
     The length of the data may be unknown, so numbers are handed out until a worker finds the end.
 
@@ -50,7 +50,10 @@ class BatchQueue:
 
     @property
     def is_within_bound(self) -> bool:
-        """Whether another batch can be taken, in whichever order the gradients then arrive."""
+        """Whether handing out another batch keeps all gradients within `max_staleness`.
+
+        That must hold in whichever order the gradients arrive.
+        """
         if self._max_staleness is None or not self._taken:
             return True
         oldest = min(taken.read_at for taken in self._taken.values())
@@ -58,7 +61,7 @@ class BatchQueue:
 
     @property
     def unfinished(self) -> list[int]:
-        """The batches that were handed out, and have not arrived."""
+        """The batches that were handed out, and whose gradients have not arrived."""
         return sorted([*self._returned, *(taken.batch for taken in self._taken.values())])
 
     def take(self, worker: int) -> int:
@@ -78,17 +81,20 @@ class BatchQueue:
         return self.arrivals[-1]
 
     def end_at(self, worker: int, end: int) -> None:
-        """Records that a worker reads no more than `end` batches, and so none that it has taken."""
+        """Records that a worker's data has ended after `end` batches.
+
+        If the worker has taken a batch, that batch lies past the end and is dropped.
+        """
         self._taken.pop(worker, None)
         self.end = min(self.end, end)
         self._returned = [batch for batch in self._returned if batch < self.end]
 
     def close(self) -> None:
-        """Hands out no further batch."""
+        """Stops handing out batches."""
         self.end = 0
         self._returned = []
 
     def take_back(self) -> None:
-        """Has all unfinished batches handed out again."""
+        """Takes all unfinished batches back from their workers, to hand them out again."""
         self._returned = [batch for batch in self.unfinished if batch < self.end]
         self._taken = {}

@@ -13,9 +13,10 @@ from tfdist.sync.policies.parameter_server.statistics import Kind, Statistic
 
 
 class CallCounters:
-    """A variable for each layer, since a loop or a branch decides the number as the step runs.
+    """Holds a variable for each batch normalization layer, which counts the layer's calls.
 
-    It lives as long as its layer, whose own `tf.function` may outlast that of the step.
+    The calls are counted at run time, since a loop or a branch may decide their number. A counter
+    lives as long as its layer, whose own `tf.function` may outlast that of the step.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Finds the features of a job and of a `fit` that the table refuses with `Asynchronous`."""
+"""Refuses the features of a job or a `fit` that are incompatible with `Asynchronous`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tfdist.sync.asynchronous import Asynchronous
 
 
 def check_job(sync: Asynchronous, group: ProcessGroup) -> None:
-    """Refuses ranks that cannot be workers."""
+    """Refuses a rank that joins a running job, and ranks with several devices."""
     topology = group.global_world.topology
     features = {
         Feature.JOINING: group.is_joining,
@@ -27,7 +27,7 @@ def check_job(sync: Asynchronous, group: ProcessGroup) -> None:
 
 
 def check_fit(sync: Asynchronous, arguments: dict[str, object]) -> None:
-    """Refuses the model, optimizer, data or callbacks of a `fit`, by its arguments."""
+    """Refuses a `fit` whose model, optimizer, data or callbacks `Asynchronous` cannot support."""
     model = cast("keras.Model", arguments["self"])
     optimizer = getattr(model, "optimizer", None)
     x = arguments.get("x")

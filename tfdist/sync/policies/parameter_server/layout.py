@@ -15,12 +15,14 @@ from tfdist.sync.policies.parameter_server.statistics import Statistic, Statisti
 
 
 class Layout:
-    """A model's variables, by who changes them. All others are never sent.
+    """The variables that an epoch changes, grouped by whether the optimizer or the step does so.
+
+    The model's other variables are never sent.
 
     Attributes:
         trained: The weights that the optimizer updates.
         has_loss_scale: Whether the packed weights end with a dynamic loss scale.
-        updated: Those weights, and the optimizer's own variables.
+        updated: The trained weights, and the optimizer's own variables.
         statistics: What the step itself writes: metrics, moving statistics and random states.
         state: All variables that an epoch changes.
     """

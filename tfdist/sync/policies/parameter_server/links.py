@@ -1,4 +1,8 @@
-"""The connections between the server and the workers, and the meetings that renew them."""
+"""The connections between the server and the workers.
+
+All ranks meet in a collective at the start and the end of an epoch, and after a rank is lost. There
+they learn the server's status, and renew the connections if the epoch goes on.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Links:
     """Pairs each rank with rank 0. Creating it is a collective.
 
     Attributes:
-        server: On rank 0, that of the open epoch.
+        server: The server of the current epoch; None between epochs, and on ranks other than 0.
     """
 
     def __init__(self, runner: StepRunner) -> None:
@@ -88,7 +92,10 @@ class Links:
         return status
 
     def agree_on(self, own: Status) -> Status:
-        """Returns the status that the server's rank has passed, or ends the job without one."""
+        """Returns the server's status on all ranks, or exits if the server is lost.
+
+        The server's rank passes the status as `own`, and the other ranks pass `Status.LOST`.
+        """
         status = Status(int(self._group.barrier(lambda: "meet the parameter server", int(own))))
         if status is Status.LOST:
             _exit_without_server()
@@ -110,7 +117,10 @@ def _subgroup_name(rank: int) -> str:
 
 
 def _with_server(rank: int, topology: Topology) -> Groups:
-    """Pairs a rank with rank 0, if the job still has it, and leaves all others alone."""
+    """Returns groups in which `rank` is paired with rank 0, and every other rank is alone.
+
+    If the job no longer has `rank`, rank 0 is alone too.
+    """
     alone = [[other] for other in range(1, topology.size) if other != rank]
     return [[0, rank] if rank < topology.size else [0], *alone]
 

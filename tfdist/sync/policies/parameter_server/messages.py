@@ -12,16 +12,18 @@ from tfdist.comm.backends.p2p.transport import MAX_SLEEP_S, Transport
 
 
 class Request(NamedTuple):
-    """Asks for a batch, and returns the gradient of the last one.
+    """A worker's message to the server, which delivers a gradient and asks for the next batch.
 
     Attributes:
         worker: The rank that the sender had when the job started.
-        end: The number of batches that it has read, once it reads no more.
-        stops: Whether `stop_training` or an error has ended them, rather than the data.
+        end: The number of batches that the sender has read in all; None while it still reads.
+        stops: Whether the sender has ended because of `stop_training` or an error, rather than at
+            the end of the data.
         failure: Describes that error.
         first_rate: The batch to which the first of `rates` belongs.
-        rates: For each batch that it has read since, the values of `rates.Rate`.
-        arrays: Its statistics after the step, then the packed gradient; empty without a gradient.
+        rates: A `rates.Rate` for each batch that the sender has read since its last request.
+        arrays: The sender's statistics after the step, then the packed gradient; empty without a
+            gradient.
     """
 
     worker: int
@@ -37,8 +39,8 @@ class Reply(NamedTuple):
     """The answer to a `Request`.
 
     Attributes:
-        batch: The one to train on; None if none is left. For a worker that has reached its end,
-            None means that the epoch is over.
+        batch: The number of the batch to train on; None if none is left. For a worker that has
+            reached its end, None means that the epoch is over.
         unfinished: The batches that would be handed out again if a rank were lost.
         stop_at: The number of batches after which some worker has stopped training.
         failure: Describes the first error that has ended the epoch on any rank.
@@ -58,7 +60,8 @@ _Message = TypeVar("_Message", Request, Reply)
 class Connection:
     """Messages between the two ranks of a transport; used by one thread at a time.
 
-    A message is the length of its header, the header as JSON, and its arrays without a copy.
+    A message consists of the header's length, the header as JSON, and the arrays, which are sent
+    without a copy.
 
     Args:
         transport: Connects the two ranks.

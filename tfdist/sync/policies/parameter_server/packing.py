@@ -23,7 +23,7 @@ class Trained(NamedTuple):
 
     @property
     def dtype(self) -> tf.DType:
-        """A type that holds the values of all of them."""
+        """The dtype for packing: float64 if any of the weights is float64, and else float32."""
         is_double = any(variable.dtype == tf.float64 for variable in self.variables)
         return tf.float64 if is_double else tf.float32
 

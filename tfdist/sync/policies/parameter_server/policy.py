@@ -48,7 +48,8 @@ class ParameterServerPolicy(LocalStepPolicy):
     """Makes each rank a `Worker`, and rank 0 also the `Server`.
 
     Every rank runs Keras's loop over all batches, so that inputs, callbacks and schedules pass
-    through the same states as in one process. It skips the steps of the batches that others have.
+    through the same states as in one process. A rank skips the step for any batch that the server
+    has given to another rank.
 
     ```
     the first batch    ranks trace the step, compare their data, and meet; the server starts
@@ -89,7 +90,7 @@ class ParameterServerPolicy(LocalStepPolicy):
 
     @property
     def pending_steps(self) -> int | None:
-        """Never 0, which would let workers join."""
+        """1 during a step, and otherwise None. It is never 0, which would let new workers join."""
         return 1 if self._is_stepping else None
 
     def counters(self) -> dict[str, float]:
@@ -127,9 +128,10 @@ class ParameterServerPolicy(LocalStepPolicy):
                 self._links.tell(self._worker.farewell(failure))
 
     def _leave_between_epochs(self, error: BaseException) -> None:
-        """Enters the next barrier of the others, which raises there unless they have failed alike.
+        """Reports an error between epochs to the other ranks, by entering their next barrier.
 
-        Otherwise this rank's next `fit` could meet their current one.
+        That barrier raises on the other ranks, unless they have failed with the same error. Without
+        it, this rank's next `fit` could exchange messages with their current `fit`.
         """
         is_shared = isinstance(error, RankMismatchError | ConnectionError)
         # The others may wait within the same step of the validation.
@@ -228,7 +230,8 @@ class ParameterServerPolicy(LocalStepPolicy):
     def _trace(self, batch: object) -> None:
         """Runs a step on all ranks and undoes it, to learn what steps train and write.
 
-        Ranks could not do that at their own pace: they broadcast the variables that it creates.
+        All ranks must run this first step together, since they broadcast the variables that the
+        step creates.
         """
         model = self._model
         num_variables = len(model.variables)
@@ -281,13 +284,19 @@ class ParameterServerPolicy(LocalStepPolicy):
         return gradient
 
     def _compare_ranks(self, purpose: str) -> None:
-        """Compares the batch that ranks have read last, and the constants of their first trace."""
+        """Checks that all ranks agree on the last batch read, and on their first trace's constants.
+
+        This is a collective: every rank must call it.
+        """
         # Only some ranks have traced the step again, as for a short last batch.
         self._group.round_comparison = self._comparison
         self._group.round_barrier(lambda: purpose, 0)
 
     def _ask(self, request: Request) -> Reply:
-        """Returns the server's reply. Ranks meet if one is lost, or the epoch is over."""
+        """Sends a request to the server, and returns the reply.
+
+        If a rank is lost or the epoch is over, all ranks first join in the collective `Links.meet`.
+        """
         start_s = time.perf_counter()
         while True:
             reply = Reply()

@@ -13,14 +13,17 @@ from tfdist.integration.fit.hooks import TrainingInfo
 
 
 class Rate(NamedTuple):
-    """What callbacks decide about one update."""
+    """The learning rate that callbacks have set for one update."""
 
     value: float  # of `variable_of_rate`
     in_velocities: float  # the rate that momentum is corrected for; 0 if it is not corrected
 
 
 def variable_of_rate(model: keras.Model) -> tf.Variable | None:
-    """Returns the learning rate, or the factor of a schedule; None if callbacks can set neither."""
+    """Returns the variable through which callbacks set the learning rate; None if there is none.
+
+    The variable holds the rate itself, or the factor by which a schedule is multiplied.
+    """
     product = TrainingInfo(model).learning_rate
     if product is not None:
         return product.variable

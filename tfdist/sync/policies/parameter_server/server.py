@@ -19,8 +19,9 @@ _IDLE_SLEEP_S = 1e-3
 class Server:
     """Applies gradients in the order of their arrival, and hands out the next batches.
 
-    A thread for each other rank receives its requests and calls `answer`, as rank 0's own worker
-    does directly. So transfers overlap with each other and with updates, which hold a lock.
+    For each other rank, a thread receives the requests and calls `answer`. Rank 0's own worker
+    calls `answer` directly. So transfers overlap with each other and with updates, while a lock
+    lets only one update run at a time.
 
     Attributes:
         queue: The batches of the epoch.
@@ -60,7 +61,8 @@ class Server:
     def start(self, transports: list[Transport]) -> None:
         """Serves rank 0 and the ranks at the other end of these transports.
 
-        After a rank was lost, all of them ask again, and the gradients in flight are discarded.
+        This is called again after a rank is lost. The gradients in flight are then discarded, and
+        all remaining workers ask for a batch again.
         """
         self.queue.take_back()
         self._sent = {}
@@ -101,7 +103,7 @@ class Server:
             return self._reply(request.worker)
 
     def accept(self, request: Request) -> None:
-        """Takes in a request, without answering it."""
+        """Applies a request's gradient and records its other contents, without replying."""
         with self._changed:
             # An update takes the rate of its own number, and not that of its batch. Some worker
             # has reported that rate, since n gradients include one of batch n - 1 or later.

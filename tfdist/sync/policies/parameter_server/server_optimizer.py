@@ -55,9 +55,10 @@ def trace_update(model: keras.Model, layout: Layout) -> tf.types.experimental.Co
 class ServerOptimizer:
     """Runs the model's optimizer on the CPU, since on a GPU it would wait for rank 0's own step.
 
-    The update was traced on the model's own variables, whose handles are replaced here. A copy of
-    the optimizer would lose what its config lacks, such as `exclude_from_weight_decay`, and the
-    paths of the weights. Any thread may call `apply`, one at a time.
+    The update was traced on the model's own variables, whose handles are replaced here by those of
+    copies on the CPU. A copy of the optimizer would lose what its config lacks, such as
+    `exclude_from_weight_decay`, and the paths of the weights. Any thread may call `apply`, one at a
+    time.
 
     Attributes:
         weights: The current weights, packed. Each update creates a new array.
@@ -96,14 +97,17 @@ class ServerOptimizer:
             update.set_external_captures(list(map(self._moved, update.captured_inputs)))
 
     def read_model(self) -> None:
-        """Takes over the model's state, in which callbacks may have changed anything."""
+        """Copies the model's state to the server, since callbacks may have changed any of it."""
         for key, handle in self._originals.items():
             self._copies[key].assign(_read(handle))
         self._rate = current_rate(self._model)
         self.weights = np.asarray(self._layout.pack_weights())
 
     def write_model(self) -> None:
-        """Gives the model what updates have changed; the learning rate is its callbacks'."""
+        """Copies the variables that the server's updates have changed back to the model.
+
+        The learning rate is not copied, since the model's callbacks control it.
+        """
         with _on_host():
             self._correct_momentum(current_rate(self._model).in_velocities)
         for key, handle in self._changed.items():
@@ -129,7 +133,7 @@ class ServerOptimizer:
         self.weights = np.asarray(memoryview(weights))  # no copy
 
     def _correct_momentum(self, rate: float) -> None:
-        """Does to the server's velocities what learning rate callbacks do to the model's."""
+        """Rescales the server's velocities for a new learning rate, as callbacks do the model's."""
         before = self._rate.in_velocities
         if before and not math.isclose(rate, before, rel_tol=TOLERANCE):
             self._rescale(rate / before)
@@ -146,7 +150,10 @@ class ServerOptimizer:
 
 @contextlib.contextmanager
 def _on_host() -> Iterator[None]:
-    """Also keeps an update out of the inter-op threads, which rank 0's step may occupy."""
+    """Runs operations on the CPU, and functions on the calling thread.
+
+    TensorFlow's inter-op threads are avoided, since rank 0's own step may occupy them.
+    """
     with tf.device(_HOST), tf.experimental.function_executor_type("SINGLE_THREADED_EXECUTOR"):
         yield
 

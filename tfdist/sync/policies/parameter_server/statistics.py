@@ -1,4 +1,8 @@
-"""The variables that a step itself writes, and how the server merges what stale steps leave."""
+"""Statistics: the variables that a step writes without the optimizer, such as metrics.
+
+A worker's step starts from values that may be stale by the time it ends. The server merges the
+step's changes into its current values.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,11 @@ class Kind(enum.Enum):
     """What a step does to a variable."""
 
     SUM = enum.auto()
-    """It adds to it, as to a metric or to the state of a random generator."""
+    """The step adds to the variable, as to a metric or to the state of a random generator."""
     LAST = enum.auto()
-    """It replaces it, whatever it was."""
+    """The step overwrites the variable, regardless of its old value."""
     AVERAGE = enum.auto()
-    """Each call of a batch normalization multiplies it by the momentum, and adds to it."""
+    """Each batch normalization call multiplies the variable by the momentum, and adds a term."""
 
 
 class Statistic(NamedTuple):
@@ -30,9 +34,9 @@ class Statistic(NamedTuple):
 
     Attributes:
         variable: The variable.
-        kind: What they do to it.
-        momentum: That of an average.
-        calls: For an average, the sum that counts its updates.
+        kind: How steps change the variable.
+        momentum: For a moving average, its momentum.
+        calls: For a moving average, the variable that counts its updates.
     """
 
     variable: tf.Variable
@@ -45,8 +49,8 @@ class Statistics:
     """Packs statistics into one array for each kind and dtype.
 
     Attributes:
-        variables: Those of all arrays, in their order.
-        specs: Describe the arrays.
+        variables: All the variables, in the order in which they are packed.
+        specs: The `tf.TensorSpec` of each array.
     """
 
     def __init__(self, statistics: Sequence[Statistic]) -> None:
@@ -73,11 +77,14 @@ class Statistics:
         return self._pack([first_copy(variable) for variable in self.variables])
 
     def local(self) -> list[np.ndarray]:
-        """Returns the values that a step has left."""
+        """Returns this rank's current values, packed; after a step, these are its results."""
         return list(map(np.asarray, self._read()))
 
     def common(self) -> list[np.ndarray]:
-        """Returns the values between epochs, where a metric is a sum over ranks."""
+        """Returns the packed values that all ranks share between epochs.
+
+        For a metric, that is its sum over all ranks.
+        """
         sources = [
             first_copy(variable) if total_of(variable) is None else total_of(variable)
             for variable in self.variables
@@ -92,7 +99,11 @@ class Statistics:
     def merge(
         self, now: Sequence[np.ndarray], then: Sequence[np.ndarray], result: Sequence[np.ndarray]
     ) -> list[np.ndarray]:
-        """Returns what a step would have left if it had started from `now`, instead of `then`."""
+        """Merges the statistics of a worker's step into the server's current values, `now`.
+
+        The step started from `then`, and ended with `result`. This returns what the step would have
+        ended with if it had started from `now`. For a sum, that is `now + result - then`.
+        """
 
         def decay_of(average: Statistic) -> float:
             index, start = self._places[id(average.calls)]

@@ -21,7 +21,7 @@ class Worker:
     Args:
         name: The rank that this process had when the job started.
         model: The model of `fit`.
-        layout: Its variables.
+        layout: The model's variables that are exchanged with the server.
         compute: Runs the step on a batch, and returns the packed gradient.
         ask: Sends a request to the server, and returns its reply.
     """
@@ -51,7 +51,10 @@ class Worker:
         self._first_rate = 0
 
     def read(self, batch: object) -> None:
-        """Takes the epoch's next batch, and returns once the next one is needed."""
+        """Stores the epoch's next batch, and trains on the batches that the server assigns.
+
+        Returns when the server assigns a batch that this rank has not read yet, or has none left.
+        """
         self._batches[self._num_read] = batch
         self._rates.append(current_rate(self._model))
         self._num_read += 1
@@ -72,7 +75,7 @@ class Worker:
         self._train()
 
     def farewell(self, failure: str) -> Request:
-        """Returns the request that stops the epoch where this rank has failed."""
+        """Returns the request that reports this rank's failure, and stops the epoch."""
         return Request(self._name, end=self._num_read, stops=True, failure=failure)
 
     def _train(self) -> None:

@@ -1,4 +1,4 @@
-"""Keras's training step on a worker, which hands its gradients over in place of applying them."""
+"""Keras's training step on a worker, which sends its gradients to the server to be applied."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from tfdist.sync.policies.parameter_server.write_rules import WriteRules
 
 @contextlib.contextmanager
 def tracing_worker_step(step: Step, rules: WriteRules, state: StateStore) -> Iterator[None]:
-    """Leaves the optimizer out of the step that is traced in here, and checks what remains."""
+    """Returns a context in which a step is traced without the optimizer's update.
+
+    The gradients are kept for the server instead. On exit, `rules` checks the variables that the
+    traced step writes.
+    """
     model: keras.Model = step.model
     optimizer = model.optimizer
     graph = tf.compat.v1.get_default_graph()

@@ -1,4 +1,4 @@
-"""Lists what the traces of a step write, and refuses all that the server cannot merge."""
+"""Finds the variables that a traced step writes, and refuses writes the server cannot merge."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class WriteRules:
     """Checks each trace of one `train_function`.
 
     Attributes:
-        statistics: What the traces so far write, by the ids of the variables.
-        counters: Those of the batch normalizations.
+        statistics: The variables that the traces so far write, keyed by their ids.
+        counters: Count the calls of each batch normalization layer.
     """
 
     def __init__(self, counters: CallCounters) -> None:
@@ -50,7 +50,7 @@ class WriteRules:
         Args:
             model: The model of `fit`.
             trained: The weights that get a gradient.
-            operations: Those before the optimizer's update, and those after it.
+            operations: The step's operations before the optimizer's update, and those after it.
             distributed: All variables that were created under the strategy.
 
         Raises:
@@ -88,7 +88,10 @@ class WriteRules:
 def _classify(
     key: int, variables: dict[int, tf.Variable], writes: dict[int, list[Write]]
 ) -> Statistic | None:
-    """Returns what steps do to a variable that is no moving average; None if it has no kind."""
+    """Classifies the writes to a variable that is not a moving average, as `SUM` or `LAST`.
+
+    Returns None if the server could not merge the writes.
+    """
     variable = variables[key]
     adds = all(write.adds for write in writes[key])
     if _is_seed(variable):  # any state gives random numbers
@@ -106,7 +109,7 @@ def _classify(
 
 
 def _is_seed(variable: tf.Variable) -> bool:
-    """Returns whether it is the state of a generator of Keras or TensorFlow."""
+    """Returns whether a variable is the state of a random generator of Keras or TensorFlow."""
     return variable_path(variable).rpartition("/")[2] in ("seed_generator_state", "StateVar")
 
 
@@ -157,7 +160,10 @@ def _check_other_state(operations: list[tf.Operation], of_metrics: list[tf.Opera
 
 
 def _written_sources(key: int, writes: dict[int, list[Write]]) -> set[int]:
-    """Returns the written variables from which a variable's writes come, perhaps through others."""
+    """Returns the variables that the step writes, and on which the writes to `key` depend.
+
+    The dependence may be indirect, through further variables.
+    """
     reached: set[int] = set()
     frontier = {key}
     while frontier:
