@@ -24,14 +24,14 @@ class Behavior:
     reads_batch_before_step: bool
     """A train function can be given a batch that Python has already read."""
     builds_metrics_in_first_step: bool
-    """Until then, the variables of the compiled metrics do not exist."""
+    """The variables of the compiled metrics do not exist until the first step."""
     rate_log_key: str
     """The name under which callbacks log the learning rate."""
 
     # Input.
     reads_grain: bool
     calls_on_epoch_begin: bool
-    """A `PyDataset` has that hook, and not only `on_epoch_end`."""
+    """A `PyDataset` has the hook `on_epoch_begin`, and not only `on_epoch_end`."""
     reshuffles_after_callbacks: bool
     """A `PyDataset` ends its epoch only after the callbacks have ended theirs."""
 
@@ -95,7 +95,10 @@ _OF_KERAS_2 = Behavior(
 
 
 def keras_behavior() -> Behavior:
-    """Returns the entry of the Keras in use, and so chooses one if both are still possible."""
+    """Returns the `Behavior` of the Keras in use.
+
+    If tfdist has not yet chosen between Keras 2 and Keras 3, this call makes the choice.
+    """
     return _OF_KERAS_3 if KERAS_3 else _OF_KERAS_2
 
 

@@ -11,7 +11,10 @@ from tfdist.graph.user_code import Owner, owner_of_file
 
 
 def calling_module(depth: int = 1) -> str:
-    """Returns the module that has called the function `depth` frames up, through any AutoGraph."""
+    """Returns the module that has called the function `depth` frames up.
+
+    AutoGraph's own frames are skipped.
+    """
     frame = sys._getframe(depth + 1)
     while frame.f_back is not None and ".autograph." in frame.f_globals.get("__name__", ""):
         frame = frame.f_back

@@ -72,7 +72,7 @@ def has_checkpoints(call: Call | None) -> bool:
 
 
 def record_callbacks(callbacks: keras.callbacks.CallbackList) -> None:
-    """Gives the running call its list of callbacks: the first that it creates."""
+    """Records the callbacks of the running Keras method, unless it already has a list."""
     call = _running.get()
     if call is not None and call.callbacks is None:
         call.callbacks = callbacks
@@ -136,7 +136,10 @@ def passes_whole_batch(call: Call | None) -> bool:
 
 
 def steps_per_execution(model: keras.Model) -> int:
-    """Returns a model's setting, in eager code. Keras 2 has a variable, or None before compile."""
+    """Returns a model's `steps_per_execution` as an integer; call it in eager code.
+
+    Keras 2 keeps the setting in a variable, and has None before `compile`, which counts as 1.
+    """
     steps = getattr(model, "steps_per_execution", None)
     return 1 if steps is None else int(steps)
 
@@ -153,8 +156,8 @@ def forbids_reading_ahead(call: Call | None) -> bool:
     """Returns whether prefetching would lose batches, as it would from a Python iterator.
 
     The same holds for a `PyDataset` that continues across epochs: its workers are stopped between
-    two, and must not be read. A PyTorch `DataLoader` that is read in part would leave its random
-    generators in another state on each rank.
+    two epochs, and must not be read then. A PyTorch `DataLoader` that is read in part would leave
+    its random generators in another state on each rank.
     """
     if call is None:
         return False

@@ -16,9 +16,10 @@ def count_batches(dataset: keras.utils.PyDataset) -> int | None:
 
 
 def worker_arguments(dataset: keras.utils.PyDataset, batches_per_worker: int) -> dict[str, object]:
-    """Returns the arguments of a `PyDataset` with the workers of another, and room in its queue.
+    """Returns the arguments for a new `PyDataset` that has the worker settings of `dataset`.
 
-    In Keras 2, these are arguments of `fit` instead.
+    Its queue holds at least `batches_per_worker` batches for each worker. In Keras 2 these are
+    arguments of `fit`, so the result is empty.
     """
     if not KERAS_3:
         return {}
@@ -30,10 +31,16 @@ def worker_arguments(dataset: keras.utils.PyDataset, batches_per_worker: int) ->
 
 
 def has_unread_iterator_before(length: int, steps: int | None) -> bool:
-    """Returns whether `evaluate` creates a spare iterator first: Keras 2 does for a full pass."""
+    """Returns whether `evaluate` creates an unused iterator before the one that it reads.
+
+    Keras 2 does so for a full pass over the data.
+    """
     return not KERAS_3 and steps in (None, length)
 
 
 def has_unread_iterator_after(length: int, steps: int | None) -> bool:
-    """Returns whether `evaluate` creates one last: Keras 3 does after a pass of known length."""
+    """Returns whether `evaluate` creates an unused iterator after the one that it reads.
+
+    Keras 3 does so after a full pass over data of known length.
+    """
     return bool(KERAS_3) and 0 < length <= (steps or length)

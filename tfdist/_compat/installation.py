@@ -62,7 +62,7 @@ def diagnose(
     Args:
         error: What the import has raised.
         versions: The version of each installed package, by its canonical name.
-        requirements: Those that the installed TensorFlow declares.
+        requirements: The requirements that the installed TensorFlow declares.
         pip: The command that installs packages into this environment.
 
     Example:

@@ -55,7 +55,7 @@ class KerasChoice:
             self._hooks()
 
     def resolve(self) -> ModuleType:
-        """Returns the chosen package; chooses now if that is still open."""
+        """Returns the chosen package; if none is chosen yet, chooses one now."""
         if self.chosen is not None:
             return self.chosen
         return self._choose(self.peek())

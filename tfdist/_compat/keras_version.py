@@ -1,9 +1,10 @@
 """Lazy access to the Keras package and its major version.
 
-Reading an attribute of `keras`, or the truth of `KERAS_3`, ends the wait that `keras_package.py`
-describes. A module that does so when it is imported, as to define a subclass, must therefore be
-imported inside a function by whatever `tfdist.strategy` imports; one that names Keras's classes in
-annotations needs `from __future__ import annotations`.
+Reading an attribute of `keras`, or the truth of `KERAS_3`, makes tfdist choose between `keras` and
+`tf_keras` at once; see `keras_package.py`. Some modules do this when they are imported, for example
+to define a subclass. Code that `tfdist.strategy` imports must import such a module only inside a
+function. A module that names Keras's classes in annotations needs `from __future__ import
+annotations`.
 """
 
 import importlib

@@ -70,7 +70,7 @@ def _is_user_callable(value: object) -> bool:
 
 
 def holds_user_code(layer: keras.layers.Layer) -> bool:
-    """Returns whether a layer was given a function, a method or a subclass's object to run."""
+    """Returns whether a layer holds a user's function, method or subclass instance."""
     for name, value in vars(layer).items():
         if type(value) in _PLAIN_TYPES:  # most are, and each Keras call checks every layer
             continue
@@ -115,7 +115,7 @@ def has_custom_step(model: keras.Model) -> bool:
 
 
 def replaced_step_methods(model: keras.Model) -> set[str]:
-    """Returns which of those methods a model overrides."""
+    """Returns which of `train_step`, `test_step` and `compute_loss` a model overrides."""
     return _STEP_METHODS & {name for owner in (model, *user_classes(model)) for name in vars(owner)}
 
 

@@ -64,7 +64,10 @@ def sums_activity_penalties() -> bool:
 
 
 def count_replaced_update(optimizer: keras.optimizers.Optimizer) -> None:
-    """Counts a step that bypassed `_backend_apply_gradients`, which counted before Keras 3.10."""
+    """Increments the optimizer's step counter for a step that bypassed `_backend_apply_gradients`.
+
+    Only Keras before 3.10 counts steps in that method, so with other releases this does nothing.
+    """
     if keras_3_before("3.10"):
         optimizer._iterations.assign_add(1)
 
@@ -166,8 +169,9 @@ def _patch_batch_reads(patch: Patch) -> None:
 def complete_loss_scale(cls: type[keras.optimizers.Optimizer]) -> None:
     """Gives our subclass of `LossScaleOptimizer` what Keras's own class gained later.
 
-    It has the inner optimizer's steps since 3.9. Since 3.12 it knows the variables, and its config
-    omits the base optimizer's options, which have no effect on it.
+    Since 3.9, Keras's class reports the step count of the inner optimizer. Since 3.12 it lists the
+    trainable variables, and its config omits the base optimizer's options, which have no effect on
+    it.
     """
     if keras_3_before("3.9"):
         cls.iterations = property(lambda self: self.inner_optimizer.iterations)
@@ -189,7 +193,7 @@ def _loss_scale_config(optimizer: keras.optimizers.Optimizer) -> dict[str, objec
 def after_batch(values: object) -> contextlib.AbstractContextManager[object]:
     """Returns a context whose operations wait for tensors that are computed from the batch.
 
-    Optimizers need it, since they may run without tfdist's iterator.
+    Optimizers need this context, since they may run without tfdist's iterator.
     """
     may_fail = tf.inside_function() and is_before(keras.__version__, "3.16")
     if may_fail:

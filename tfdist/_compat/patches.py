@@ -18,7 +18,7 @@ _ABSENT = object()
 
 
 class WrapperInfo(Record):
-    """A method of a class that is patched after the first installation."""
+    """Marks a method as one of tfdist's wrappers, so that it is not wrapped again."""
 
     is_patched = Field[bool](False)
 
@@ -29,7 +29,7 @@ class Patch:
     Attributes:
         name: The name of the function that installs the patch.
         reason: Why no public hook will do.
-        targets: What it replaces, in any supported version of Keras or TensorFlow. Only a
+        targets: What the patch replaces, in any supported version of Keras or TensorFlow. Only a
             temporary patch, which is not registered, has none.
     """
 
@@ -62,7 +62,7 @@ class Patch:
         setattr(owner, name, value)
 
     def undo(self) -> None:
-        """Puts the originals back, after those of any later patch of the same attributes."""
+        """Restores the original attributes, after undoing any later patch of the same ones."""
         while self._originals:
             owner, name, _ = self._originals[-1]
             last = max(

@@ -1,10 +1,10 @@
 """Lets Keras load a saved model that uses tfdist's classes after a bare `import tfdist`.
 
-That import loads neither TensorFlow nor Keras.
+`import tfdist` loads neither TensorFlow nor Keras.
 
 Keras finds a class only in its registry of custom objects, and ours register when their module is
-imported. So the registry gets a placeholder for each, at once if Keras is imported already and
-otherwise as soon as it is. The real class replaces its placeholder.
+imported. So the registry gets a placeholder for each class, at once if Keras is imported already
+and otherwise as soon as it is. The real class replaces its placeholder.
 """
 
 import contextlib

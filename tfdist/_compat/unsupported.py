@@ -38,8 +38,8 @@ def check_installed_versions() -> None:
 def check_keras_package() -> None:
     """Raises a `LaunchError` if the running model belongs to the package that was not chosen.
 
-    That package may have been imported at any time, so the call is looked for on the stack. Its
-    layers and models may still be called inside a step, as a frozen teacher is.
+    That package may have been imported at any time, so the call is looked for on the stack. That
+    package's layers and models may still be called inside a step, as a frozen teacher is.
     """
     other = _other_package()
     if other is None:

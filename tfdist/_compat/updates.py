@@ -23,7 +23,10 @@ def loss_scale_arguments(
 
 
 def has_scale_variable(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Returns whether a `LossScaleOptimizer` has created it: Keras 3 does so only in `build`."""
+    """Returns whether a `LossScaleOptimizer` has created the variable of its loss scale.
+
+    Keras 3 creates that variable only in `build`.
+    """
     return not KERAS_3 or optimizer.built
 
 
@@ -64,7 +67,7 @@ def narrowed_attributes(
 ) -> dict[str, object]:
     """Returns attributes that limit Keras 3's averaging and accumulator resets to `variables`.
 
-    Keras 2 touches only the variables that it updates.
+    Keras 2 touches only the variables that it updates, so its result is empty.
     """
     if not KERAS_3:
         return {}
@@ -90,6 +93,9 @@ def narrowed_attributes(
 def average_without_update(
     inner: keras.optimizers.Optimizer, variables: Sequence[tf.Variable]
 ) -> None:
-    """Advances the moving averages of variables that have no gradient, which Keras 2 does not."""
+    """Advances the moving averages of variables that have no gradient, as Keras 3 does.
+
+    Keras 2 leaves those averages unchanged, so with Keras 2 this does nothing.
+    """
     if KERAS_3:
         inner._update_model_variables_moving_average(variables)

@@ -11,9 +11,9 @@ class VariableInfo(Record):
     """How a distributed variable relates to others."""
 
     slot_of = Field[tf.Variable](None)
-    """The weight whose optimizer state it is; None for any other variable."""
+    """For an optimizer slot, the weight that the slot belongs to; None for any other variable."""
     base = Field[tf.Variable]()
-    """For the learning rate that callbacks have scaled, the variable of the unscaled one."""
+    """For a learning rate that callbacks have scaled, the variable with the unscaled rate."""
     counts_steps = Field[bool](False)
     """Whether it is an optimizer's step counter."""
     is_metric_state = Field[bool](False)
@@ -23,22 +23,22 @@ class VariableInfo(Record):
 
 
 class StageInfo(Record):
-    """Which ranks of a pipeline over ranks have a variable."""
+    """Which ranks hold a variable, in a pipeline whose stages are on several ranks."""
 
     stage_ranks = Field[Sequence[int]]()
-    """The ranks within one pipeline whose stages use it."""
+    """The ranks within one pipeline whose stages use the variable."""
     owner = Field[int]()
-    """The first of those."""
+    """The first of `stage_ranks`."""
     order = Field[int]()
-    """Its index in the model, which is the same on all ranks."""
+    """The variable's index in the model, which is the same on all ranks."""
     holders = Field[tuple[int, ...]]()
-    """The global ranks that hold it."""
+    """The global ranks that hold the variable."""
     updaters = Field[tuple[int, ...]]()
-    """Those of them that update it."""
+    """The `holders` that update the variable."""
 
 
 class SubstituteInfo(Record):
     """A tensor that a pipeline's stage gives a layer in place of a weight."""
 
     variable = Field[tf.Variable]()
-    """That weight."""
+    """The weight that the tensor stands for."""

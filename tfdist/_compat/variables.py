@@ -24,7 +24,10 @@ class _HandleInfo(Record):
 
 
 def internal(variable: _Variable) -> _Variable:
-    """Marks a variable as tfdist's own: its feature saves it, or it describes this job alone."""
+    """Marks a variable as tfdist's own rather than the user's, and returns it.
+
+    Such a variable is either saved by the feature that owns it, or meaningful only within this job.
+    """
     for copy in copies(variable):
         _HandleInfo(copy._handle).is_internal = True
     return variable
@@ -226,10 +229,10 @@ def read_number(variable: tf.Variable) -> float:
 
 
 def scalar(value: float, dtype: tf.DType) -> tf.Tensor:
-    """Converts a number that changes from step to step.
+    """Converts a Python number to a scalar tensor, bypassing TensorFlow's cache of constants.
 
-    TensorFlow caches the tensor of each Python number, on the GPU if there is one. Version 2.22
-    keeps up to 1,024 of them, but 2.19 keeps all.
+    Use it for a number that changes from step to step. TensorFlow would cache a tensor for each new
+    value, on the GPU if there is one. Version 2.22 keeps up to 1,024 of them, but 2.19 keeps all.
     """
     return tf.constant(np.asarray(value, dtype.as_numpy_dtype))
 
@@ -243,7 +246,8 @@ def write_number(variable: tf.Variable, value: float) -> None:
 def finalize_layers(model: keras.Model) -> bool:
     """Recomputes the constants of `Normalization` layers.
 
-    Returns whether there are any, since traced graphs hold the old ones.
+    Returns whether the model has such layers, since graphs that are already traced hold the old
+    constants.
     """
     layers = [
         layer for layer in model._flatten_layers() if isinstance(layer, keras.layers.Normalization)

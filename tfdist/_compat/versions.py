@@ -50,7 +50,7 @@ def is_keras_too_old(version: str) -> bool:
 
 
 def is_untested_tensorflow(version: str) -> bool:
-    """Returns whether a TensorFlow is older than the current stack, and not that of Keras 2."""
+    """Returns whether a TensorFlow is older than the current stack, and is not 2.15 (Keras 2)."""
     return is_before(version, OLDEST_TENSORFLOW) and not version.startswith("2.15.")
 
 

@@ -5,7 +5,7 @@ Each line of stdin is a request in JSON:
     {"rank": 3, "argv": ["python", "train.py"], "environ": {"TF_CONFIG": "..."}}
     {"rank": 3, "signal": "SIGTERM"}
 
-The ranks share this process's stdout, into which it inserts a record when one exits. They are
+The ranks share this process's stdout, into which it inserts a record when one exits. The ranks are
 ended when stdin closes, as it does when the launcher or ssh dies.
 """
 

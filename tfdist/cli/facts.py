@@ -59,7 +59,10 @@ class Facts:
     capabilities: tuple[tuple[int, int], ...] = ()  # the compute capability of each GPU
 
     def has(self, package: str, *versions: str) -> bool:
-        """Returns whether a package is installed, optionally with one of some version prefixes."""
+        """Returns whether a package is installed.
+
+        If `versions` are given, its version must also start with one of them.
+        """
         version = self.packages.get(package, "")
         return bool(version) and (not versions or version.startswith(versions))
 
@@ -166,7 +169,10 @@ def try_launcher(
 
 
 def read_result(output: str) -> ProbeResult | None:
-    """Finds the probe's result in a launcher's output, whose lines may begin with a rank."""
+    """Returns the probe's result from a launcher's output, or None if there is none.
+
+    The launcher may have put a rank at the start of each line.
+    """
     for line in output.splitlines():
         _, prefix, result = line.partition(RESULT_PREFIX)
         if prefix:

@@ -186,8 +186,8 @@ def _wait(
     """Waits for the launcher's exit code, and handles signals as they appear in `received`.
 
     Signals go to the ranks' wrappers first, so that scripts can save. Only at `terminate_s` is the
-    launcher terminated, and at `kill_s` it is killed with its descendants. At `evict_s`, it is told
-    to kill the ranks that have outlived the members of an elastic job.
+    launcher terminated, and at `kill_s` it is killed with its descendants. At `evict_s`, the
+    launcher is told to kill the ranks that have outlived the members of an elastic job.
     """
     handled = 0
     terminate_s = math.inf
@@ -331,7 +331,11 @@ def _rank_reports(out: Output, err: Output) -> str:
 
 
 def _failure_summary(out: Output, err: Output, *, has_failed: bool) -> str:
-    """Returns the reports of the ranks, after the launcher's message if none reported its exit."""
+    """Returns the text that explains the ranks' failures; empty if there is nothing to explain.
+
+    If the job has failed and no rank has reported a failure, the launcher's own messages come
+    first.
+    """
     failures = {**out.failures, **err.failures}
     shown = f"{out.shown}\n{err.shown}"
     if has_failed:

@@ -3,8 +3,8 @@
     python -m tfdist.cli.horovodrun -np 2 -H me@a:1,me@b:1 python train.py
 
 With Gloo, horovodrun starts each rank as `env NAME=value ... command`, which all users of both
-hosts can read. It has no option against that, so this module wraps the functions that build its
-commands: local ranks inherit the environment, and remote ones read it from stdin.
+hosts can read. horovodrun has no option to prevent that, so this module wraps the functions that
+build its commands: local ranks inherit the environment, and remote ones read it from stdin.
 """
 
 import importlib.util

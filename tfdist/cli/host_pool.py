@@ -55,8 +55,9 @@ def discover(
 ) -> dict[str, int]:
     """Runs a host discovery script, as horovodrun does; returns the previous hosts if it fails.
 
-    The MPI operator's script prints no slots. Hosts then keep their `initial` ones, and a new host
-    gets the fewest of those. Malformed output raises, unless the job `is_running` already.
+    The MPI operator's script prints no slots. Each host then keeps its slot count from `initial`,
+    and a new host gets the smallest of those counts. Malformed output raises an error, unless the
+    job `is_running` already.
     """
     initial = initial or {}
     try:

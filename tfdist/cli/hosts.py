@@ -45,8 +45,8 @@ _GRID_ENGINE = re.compile(r"^(\S+ \d+) [^\s@]+@\S+ (UNDEFINED|<NULL>|[\d,:-]+)$"
 def split_host(host: str) -> tuple[str, int]:
     """Returns a host's `name` or `user@name`, and its number of slots or 0.
 
-    An IPv6 address is put in brackets. The current user is dropped from this host, which then needs
-    no login.
+    An IPv6 address is put in brackets. For the local host, the current user's name is dropped, so
+    that no login is needed.
     """
     user, address = split_user(host)
     if "@" in host and not (address and re.fullmatch(r"\w[\w.@+-]*", user)):

@@ -1,7 +1,7 @@
 """Restricts another process's listening sockets to loopback, for mpirun, which has no such setting.
 
-It needs Linux 5.7, and the permission to trace that process. A parent normally has it, but not
-under Docker's default profile.
+It needs Linux 5.7, and the permission to trace that process. A parent process normally has that
+permission, but not under Docker's default profile.
 """
 
 import contextlib

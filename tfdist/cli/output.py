@@ -144,7 +144,11 @@ class Output:
         return line
 
     def _filter_mpi(self, line: str) -> str:
-        """Holds a rule back until the next line shows whether it is mpirun's or the script's."""
+        """Returns the text to show for a line, leaving out mpirun's own failure messages.
+
+        Those begin with a line of dashes, so such a line is held back until the next line shows
+        whether mpirun or the script has printed it.
+        """
         is_rule = line.startswith(_RULE)
         if self._in_launcher_message:
             self.launcher_lines.append(line)

@@ -1,7 +1,7 @@
 """A PMIx server, with which the built-in launcher starts MPI ranks on this host without mpirun.
 
 mpirun listens on all interfaces even if it has no other host, and no setting prevents that. On one
-host, Open MPI needs from it only a PMIx server, through which ranks find each other's shared
+host, Open MPI needs from mpirun only a PMIx server, through which ranks find each other's shared
 memory. That server is a library of the MPI installation, and listens on loopback.
 
 The constants, keys and layouts here are those of the PMIx Standard's stable ABI.
@@ -93,10 +93,10 @@ def _segments_in(folder: str) -> dict[str, str]:
 
 @contextlib.contextmanager
 def serve(library: str, size: int) -> Iterator["PmixServer"]:
-    """Runs the server of a job of `size` ranks, and afterwards removes all that they have mapped.
+    """Runs the server for a job of `size` ranks, and afterwards removes their shared memory.
 
     Raises:
-        LaunchError: If the library cannot start it.
+        LaunchError: If the library cannot start the server.
     """
     # Ranks would otherwise find the server of a surrounding mpirun or srun.
     for name in list(os.environ):

@@ -131,7 +131,10 @@ def _prepare_script() -> None:
 
 
 def _is_due_to_signal(code: int, received: set[int]) -> bool:
-    """Returns whether signals explain an exit code, unlike that of a failed save after Ctrl-C."""
+    """Returns whether the signals that this wrapper has received explain the script's exit code.
+
+    After Ctrl-C alone, only some codes count: a script that then fails to save has a real error.
+    """
     if received == {CTRL_C}:
         return code in (-signal.SIGINT, 128 + signal.SIGINT, -signal.SIGKILL, FAILED_AFTER)
     return bool(received)

@@ -36,7 +36,8 @@ class RemoteHost:
     Attributes:
         ssh: The local end of the connection.
         exit_codes: The codes of the ranks that have exited, by rank.
-        lost_code: None while connected; afterwards the code of all ranks that reported none.
+        lost_code: None while connected. Afterwards, the exit code of every rank that has not
+            reported its own.
     """
 
     def __init__(self, job: Job, host: str) -> None:

@@ -220,7 +220,11 @@ def advice(
 
 
 def _usable_update(job: Job, *, is_measured: bool, has_gpus: bool) -> tuple[float, str]:
-    """Returns the time of the update that the predictions may count on, and a remark on it."""
+    """Returns the seconds of the optimizer's update to use in predictions, and a remark on them.
+
+    The time is 0 if it was measured on CPUs but the job has GPUs, or if the measurement exceeds the
+    step time.
+    """
     remark = f"The optimizer's update takes {format_ms(job.update_s)} ms"
     if is_measured:
         remark += f" ({'Adam' if job.slots >= 2 else 'SGD'} on this machine's CPUs, without XLA)"

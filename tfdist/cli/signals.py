@@ -14,12 +14,15 @@ import psutil
 
 GRACE_PERIOD_S = 25.0  # within the 30 s that Kubernetes and Slurm give by default
 STOP = signal.SIGURG
-"""Asks a wrapper to send SIGTERM to its script. mpirun forwards this one without ending the job,
-and scripts ignore it.
+"""The signal that asks a rank's wrapper (`tfdist.cli.rank`) to send SIGTERM to its script.
+
+mpirun forwards this signal without ending the job, and scripts ignore it.
 """
 CTRL_C = signal.SIGVTALRM
-"""Asks a wrapper to send SIGINT to its script, or to kill one that was already asked to end. mpirun
-forwards this one too, and `prepare_script_signals` makes scripts ignore it.
+"""The signal that asks a rank's wrapper to send SIGINT to its script.
+
+If the script was already asked to end, the wrapper kills it instead. mpirun forwards this signal
+too, and `prepare_script_signals` makes scripts ignore it.
 """
 KILL = signal.SIGALRM
 """Asks the launcher to kill all ranks without waking them. mpirun forwards it to their wrappers."""
@@ -97,7 +100,10 @@ def _children_by_parent() -> dict[int, list[int]]:
 
 
 class Supervisor:
-    """Receives this process's signals from its creation on, on behalf of a script."""
+    """Catches this process's signals and passes them on to a script.
+
+    It starts to collect signals when it is created, and `watch` delivers them.
+    """
 
     def __init__(self, grace_period_s: float, *, forwards_user_signals: bool) -> None:
         self.received: set[int] = set()  # the terminating signals

@@ -187,7 +187,8 @@ def command(
     """Returns the command line that starts a job, and the extra environment variables to set.
 
     `program` is the launcher's path, by which Open MPI finds its own files on other hosts; for
-    `PMIX`, that of its library. mpirun must be told to allow `root`.
+    `PMIX`, it is the path of the PMIx library. `root` says that the user is root, which mpirun must
+    be told to allow.
 
     Example:
         >>> command(Job(2, ("a", "b"), ("train.py",)), "tensorflow", "python", "python", {})[0]
@@ -295,7 +296,10 @@ def _mpirun_options(job: Job, hosts: str, environ: Mapping[str, str]) -> list[st
 
 
 def _common_user(job: Job) -> str:
-    """Returns the user that all other hosts name; "" if they name none, or different ones."""
+    """Returns the user name that all remote hosts are given with, as in `user@host`.
+
+    Returns "" if they have no user name, or different ones.
+    """
     users = {split_user(host)[0] for host, _ in job.slots if host not in local_names()}
     return users.pop() if len(users) == 1 else ""
 

@@ -3,8 +3,9 @@
     python -m tfdist.cli.workers -np 2 python train.py
     python -m tfdist.cli.workers -H a:2,b:2 python train.py
 
-When one fails, the others are stopped; with --min-np 1, only when none is left. With --pmix and the
-path of that library, the ranks are all on this host, and connect by MPI instead.
+When one rank fails, the other ranks are stopped. With --min-np, the job continues as long as that
+many ranks are left. With --pmix and the path of the PMIx library, the ranks are all on this host,
+and connect by MPI instead.
 """
 
 import argparse
@@ -169,9 +170,9 @@ class Workers:
         self._preempted_s = 0.0
 
     def run(self) -> int:
-        """Waits until all exit or too few remain.
+        """Starts the ranks, and waits until all have exited or too few remain.
 
-        Returns 0 if enough succeeded, else the code of the failure.
+        Returns 0 if enough ranks succeeded, else the code of the failure.
         """
         # Ranks reject a connection that lacks the job's key, so there is always one.
         os.environ[KEY] = secret(os.environ) or secrets.token_hex(16)
@@ -279,7 +280,10 @@ class Workers:
         return code if code >= 0 else 128 - code
 
     def _end(self) -> None:
-        """Ends the remaining ranks, after time to report or checkpoint, or the grace period."""
+        """Ends the remaining ranks, after giving them time to report a failure or to checkpoint.
+
+        After SIGTERM, they get the job's grace period.
+        """
         processes = list(self._running)
         wait_s = _MPI_GRACE_S if self._pmix else _GRACE_S
         if self._job.min_processes:
@@ -370,9 +374,10 @@ class Workers:
         end_processes(joining, 0)
 
     def _is_joinable(self) -> bool:
-        """Returns whether no worker was refused, and a rank has ever accepted connections.
+        """Returns whether a new worker can be added to the job.
 
-        A joining worker would not wait for that.
+        That needs a job that has refused no worker, and in which some rank has started to accept
+        connections. A joining worker would not wait for the ranks to start listening.
         """
         if not self._is_up:
             self._is_up = any(map(self._listens, self._running.values()))
@@ -429,7 +434,7 @@ class Workers:
 def _idle_stdin() -> int:
     """Returns the stdin of all local ranks: a pipe that stays open and empty.
 
-    A script that stops on a key press would take the end of /dev/null for one.
+    A script that stops on a key press would mistake the end of /dev/null for a key press.
     """
     read_end, _ = os.pipe()
     return read_end

@@ -19,8 +19,8 @@ class Request(NamedTuple):
     """What a rank tells the others in a barrier.
 
     Attributes:
-        is_due: Whether it asks for the comparison.
-        state: A text that makes the comparison due unless all ranks have the same.
+        is_due: Whether this rank asks for the comparison.
+        state: A text that should be equal on all ranks. If it differs, the comparison runs.
     """
 
     is_due: bool
@@ -37,7 +37,10 @@ class Comparison(Protocol):
         """Compares the ranks. This is a collective: every rank must call it."""
 
     def finish(self) -> None:
-        """Called after each barrier, unless the ranks differ: the next then compares them again."""
+        """Called after each barrier, unless the comparison has raised because the ranks differ.
+
+        In that case, the next barrier compares the ranks again.
+        """
 
 
 def barrier_with_comparison(
@@ -49,7 +52,7 @@ def barrier_with_comparison(
 ) -> int:
     """Runs `Coordinator.barrier`, and then the comparison if it is due on any rank.
 
-    This is a collective: every rank must call it, either all or none with a comparison.
+    This is a collective: every rank must call it. Either all ranks pass a comparison, or none does.
     """
     checksum = fingerprint & ~NORM_MASK
     if comparison is None:

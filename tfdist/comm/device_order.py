@@ -1,8 +1,9 @@
-"""Sends the buckets of an all-reduce between devices, each to its end before the next.
+"""Sends the buckets of an all-reduce between devices, finishing each before starting the next.
 
 TensorFlow runs one collective at a time, and makes each wait for all kernels that are queued when
-it is called. So only one message can overlap with each segment of a backward pass: the one that is
-called just before the segment is queued. That should be the slow one, between hosts.
+it is called. A backward pass is cut into segments, and only one message can overlap with each
+segment: the message that is called just before the segment is queued. That should be the slow
+message, between hosts.
 
 ```
 GPU            segment 0                   segment 1                            segment 2
@@ -28,12 +29,15 @@ def run_in_turn(
     *,
     is_ordered: bool,
 ) -> list[list[tf.Tensor]]:
-    """Returns each bucket's results. This is a collective: every rank must call it.
+    """Sends the buckets one after another, and returns each bucket's results.
+
+    This is a collective: every rank must call it.
 
     Args:
         buckets: The messages of each bucket.
         send: Sends a message, and returns its result.
-        start_segment: Is given what a bucket's first message between hosts waits for.
+        start_segment: Called before a bucket's first message between hosts, with the bucket's
+            number and the tensors that this message waits for.
         is_ordered: Whether a message also waits for those of earlier buckets.
     """
     results = []

@@ -75,8 +75,9 @@ class Sequencer:
     otherwise run concurrently.
 
     Attributes:
-        clock: Times what is traced while it is set.
-        mismatch: The error that a barrier has raised, of which TensorFlow passes on only the text.
+        clock: If set, times the barriers and the collectives that are traced from then on.
+        mismatch: The error that a barrier has raised. It is kept because TensorFlow passes on only
+            an error's text.
     """
 
     def __init__(self, backend: Backend, coordinator: Coordinator) -> None:
@@ -96,9 +97,9 @@ class Sequencer:
         maximum: bool = False,
         comparison: Comparison | None = None,
     ) -> tf.Tensor:
-        """Runs `Coordinator.barrier` before all else that this graph sends.
+        """Runs `Coordinator.barrier` before anything else that this graph sends.
 
-        Returns the sum, or the maximum, as int64.
+        Returns the sum of `value` over all ranks as int64, or its maximum if `maximum` is set.
 
         `purpose` is called each time the barrier runs, not when it is traced.
 
@@ -140,20 +141,20 @@ class Sequencer:
         return self._coordinator.first_text(purpose, text)
 
     def between_collectives(self, operation: Callable[[], _Result]) -> _Result:
-        """Orders an operation that may use the control plane.
+        """Runs an operation that may use the control plane, in program order with the collectives.
 
-        It takes no name, so some ranks' graphs may leave it out.
+        The operation uses up no message name, so the graphs of some ranks may leave it out.
         """
         if self._backend.is_alone or tf.executing_eagerly():
             return operation()
         return self._in_order(operation)
 
     def in_program_order(self, communicate: Callable[[], _Result]) -> _Result:
-        """Orders messages that have no barrier, such as a subgroup's, among all others.
+        """Keeps messages without a barrier, such as a subgroup's, in order with all other messages.
 
         TensorFlow runs a branch that uses variables concurrently with the messages outside of it.
-        Two on one connection would mix. On separate connections, ranks with one inter-op thread
-        would deadlock if they began with different ones.
+        Two concurrent messages on one connection would mix. On separate connections, ranks with one
+        inter-op thread would deadlock if they began with different messages.
         """
         if self._backend.is_alone or tf.executing_eagerly():
             return communicate()
@@ -182,8 +183,8 @@ class Sequencer:
         Each round sends the first message of a new bucket, then the next one of every active
         bucket.
 
-        If it `is_bounded`, a bucket is packed only once the last that is no longer active is
-        unpacked, so that few are in memory.
+        With `is_bounded`, a new bucket is packed only after the most recently finished bucket has
+        been unpacked, so that few buckets are in memory at once.
 
         This is a collective: every rank must call it.
         """
@@ -304,7 +305,10 @@ class Sequencer:
         return result
 
     def _graph_barrier(self, kind: str) -> tf.Tensor:
-        """Returns the graph's barrier; adding a missing one is a collective of all ranks."""
+        """Returns the graph's barrier, after adding one if the graph has none.
+
+        If it adds the barrier, this is a collective: every rank must call it.
+        """
         if "barrier" not in graph_state():
             self.barrier(lambda: f"{kind} tensors outside of a step", 0)
         return graph_state()["barrier"]
@@ -346,16 +350,18 @@ class Executor(Sequencer):
     Attributes:
         local: Sums over the devices of this rank.
         host_reducer: The exact all-reduce through host memory.
-        overlaps: Whether a compiled backward pass is cut, so that the network works meanwhile.
+        overlaps: Whether a compiled backward pass is cut into segments, so that the gradients of
+            one segment are sent while the next segment is computed.
         spans_hosts: Whether the ranks are on several hosts.
         fills_buckets: Whether buckets are as large as `fusion_bytes` allows, since a message costs
             more than overlap gains.
         is_serial: Whether one CPU thread runs all of this rank's operations. Ranks may differ in
-            it, so it changes only when messages are sent, and not which.
+            this, so it may affect when messages are sent, but never which messages.
         has_spare_cores: Whether this rank's CPUs can compute while a thread waits in a barrier.
         factory: Creates the reducers that depend on the topology; only a strategy's executor has
             one.
-        elastic_reducer: Compresses in an elastic job, which connects it.
+        elastic_reducer: The compressing reducer of an elastic job, which recovery connects; else
+            None.
     """
 
     factory: ReducerFactory
@@ -395,7 +401,7 @@ class Executor(Sequencer):
 
     @functools.cached_property
     def background(self) -> BackgroundReducer:
-        """The reducer for arrays that are all-reduced beside the steps."""
+        """The reducer for arrays that are all-reduced in the background, while steps run."""
         reducer = self.host_reducer
         if isinstance(reducer, BackgroundReducer):
             return reducer
@@ -404,7 +410,7 @@ class Executor(Sequencer):
     def with_compression(self, compression: str) -> Executor:
         """Returns an executor that compresses gradients, and shares this one's order of messages.
 
-        This is a collective: every rank must call it. Each must have only one device.
+        This is a collective: every rank must call it. Each rank must have only one device.
         """
         other = shallow_copy(self)
         other.factory = dataclasses.replace(self.factory, compression=compression)
@@ -501,10 +507,11 @@ class Executor(Sequencer):
     def to_owners(
         self, values: list[Copies], owners: Sequence[int], state: ReducerState | None = None
     ) -> list[tf.Tensor]:
-        """Sums each value over all ranks for its owner; other ranks get None.
+        """Sums each value over all ranks; only the rank that owns it gets the sum, others get None.
 
-        Of a value that is `SPLIT_BY_ROWS`, each rank gets its rows. If compression has residuals,
-        the caller must pass each rank's rows as a value of their own instead.
+        If a value's owner is `SPLIT_BY_ROWS`, each rank gets its own rows of the sum. If
+        compression has residuals, the caller must pass each rank's rows as a value of their own
+        instead.
 
         This is a collective: every rank must call it.
         """
@@ -601,9 +608,10 @@ class Executor(Sequencer):
     ) -> list[tf.Tensor]:
         """Runs `steps(number, indices, values)` for each bucket of the plan.
 
-        Returns the results in the order of `values`. If it `pauses`, each segment of the backward
-        pass waits until the previous one's buckets are packed: with one thread, TensorFlow would
-        run all segments first. If they go `in_turn`, each bucket is finished before the next.
+        Returns the results in the order of `values`. With `pauses`, each segment of the backward
+        pass waits until the previous segment's buckets are packed: with one thread, TensorFlow
+        would otherwise run all segments first. With `in_turn`, each bucket is finished before the
+        next starts.
 
         This is a collective: every rank must call it.
         """
@@ -671,7 +679,7 @@ class Executor(Sequencer):
     def _wire_dtype(self, dtype: tf.DType) -> tf.DType:
         """Returns the dtype in which the backend adds.
 
-        Halves become float32: they would overflow, and some backends add them slowly.
+        16-bit floats become float32: they would overflow, and some backends add them slowly.
         """
         if dtype.name in self._backend.sum_dtypes:
             return dtype

@@ -16,8 +16,9 @@ class FusedGather:
     returned   table a: a0 a1  table b: b0 b1
     ```
 
-    Creating it is a collective. The number of ranks is no constant of the graph, since it may
-    change. It avoids `tf.where` and `tf.dynamic_partition`, whose consumers XLA would not compile.
+    The constructor is a collective: every rank must call it. The number of ranks may change, so it
+    never becomes a constant of the graph. The class avoids `tf.where` and `tf.dynamic_partition`,
+    whose consumers XLA would not compile.
 
     Attributes:
         keys: For each table, the keys of all ranks.
@@ -43,7 +44,9 @@ class FusedGather:
             self.keys = self._split(tf.gather(received, _order_by_table(lengths, gap=1)), keys)
 
     def rows(self, rows: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns, for each table, the rows of all ranks; they must have one shape and dtype.
+        """Returns, for each table, the rows of all ranks.
+
+        The rows of all tables must have the same shape and dtype.
 
         This is a collective: every rank must call it.
         """

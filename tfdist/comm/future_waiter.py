@@ -12,7 +12,8 @@ class FutureWaiter:
     """Waits for one future at a time, with the asynchronous kernel of a queue.
 
     Horovod's background all-reduce is a `tf.function`, and so needs an inter-op thread. It would
-    never start while a rank's only one waited for its result in a `tf.numpy_function`.
+    never start while the rank's only inter-op thread waited for its result in a
+    `tf.numpy_function`.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""What collectives note on the graph that is being built."""
+"""State that collectives keep for the graph that is being built, such as its barrier."""
 
 import contextlib
 from typing import Any
@@ -17,8 +17,8 @@ _CONTROL_FLOW_GRAPHS = (
 def graph_state() -> dict[str, Any]:
     """State about the graph that is being built, which lives as long as the graph.
 
-    Branches and loop bodies share that of the enclosing graph: its barrier covers them, and message
-    names stay unique.
+    Branches and loop bodies share the state of the enclosing graph: its barrier covers them, and
+    message names stay unique.
     """
     graph = tf.compat.v1.get_default_graph()
     while type(graph).__name__ in _CONTROL_FLOW_GRAPHS:
@@ -32,9 +32,9 @@ def graph_state() -> dict[str, Any]:
 def distinct(number: int) -> contextlib.AbstractContextManager[None]:
     """Keeps the operations of a collective from being merged with those of an equal one.
 
-    Horovod's are not marked as stateful. A rank whose graph had merged two all-gathers of one
-    tensor would run only one of them, and a rank that was traced with other shapes would wait for
-    the second.
+    Horovod's operations are not marked as stateful. A rank whose graph had merged two all-gathers
+    of one tensor would run only one of them, and a rank that was traced with other shapes would
+    wait for the second.
     """
     return tf.compat.v1.get_default_graph()._attr_scope(
         {"_tfdist_collective": tf.compat.v1.AttrValue(i=number)}

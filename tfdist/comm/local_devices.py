@@ -18,21 +18,27 @@ _REDUCED = (tf.float32, tf.float64, tf.int64)
 
 
 class LocalDevices:
-    """Adds on the first device, from which TensorFlow copies the sum; on CPUs nothing is faster.
+    """Sums the values of a process's devices on the first device, without collectives.
+
+    TensorFlow copies the sum from there to the other devices. On CPUs, nothing is faster.
 
     Attributes:
-        first: The device of what a rank computes once for its replicas; "" leaves that to
-            TensorFlow.
+        first: The device for work that a rank does once for all its replicas; "" lets TensorFlow
+            choose.
     """
 
     first = ""
 
     def all_reduce(self, values: list[Copies], *, overlaps: bool = False) -> list[tf.Tensor]:
-        """Sums each value's copies; if it `overlaps`, while a backward pass computes the rest."""
+        """Sums each value's copies, of which each device has one.
+
+        With `overlaps`, a subclass may send some values while the backward pass still computes the
+        others.
+        """
         return sum_copies(values)
 
     def concatenate(self, tensors: Sequence[tf.Tensor]) -> tf.Tensor:
-        """Returns the tensors of all devices along axis 0, on the first."""
+        """Concatenates the tensors of all devices along axis 0, on the first device."""
         return tf.concat(list(tensors), 0)
 
     def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
@@ -41,9 +47,9 @@ class LocalDevices:
 
 
 class LocalCollectives(LocalDevices):
-    """Uses collectives, after which each device has its own result.
+    """Sums over a process's devices with collectives, which leave the result on every device.
 
-    Eager code, in which they would block, does without.
+    These collectives would block in eager code, which therefore sums on the first device.
     """
 
     def __init__(self, group: CollectiveGroup, fusion_bytes: int) -> None:
@@ -106,7 +112,10 @@ class LocalCollectives(LocalDevices):
         return self.all_reduce([list(itertools.chain(*padded))])[0]
 
     def broadcast(self, tensors: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Broadcasts by an all-reduce with zeros; TensorFlow's own takes no ordering token."""
+        """Broadcasts by an all-reduce with zeros.
+
+        TensorFlow's broadcast operation takes no ordering token.
+        """
         sent = [
             index
             for index, tensor in enumerate(tensors)

@@ -49,10 +49,10 @@ class NamedSubgroup(Subgroup):
     ranks. They run in program order, which must be the same on all ranks; no barrier checks it.
 
     Attributes:
-        is_connected: Whether it reaches the job's current ranks.
-        continues_alone: Whether all-reduces return this rank's own values while it is not
-            connected. Otherwise a lost rank raises an error in them.
-        transport: Point-to-point messages, if it is connected over the mesh.
+        is_connected: Whether the subgroup is connected for the job's current ranks.
+        continues_alone: Whether all-reduces return this rank's own values while the subgroup is not
+            connected. If false, an all-reduce raises an error when a rank is lost.
+        transport: Point-to-point messages, set only by `connect_mesh`.
     """
 
     transport: TcpTransport
@@ -125,7 +125,7 @@ class NamedSubgroup(Subgroup):
         return ranks
 
     def disconnect(self) -> None:
-        """Waits until no background all-reduce is in flight, and marks it as not connected."""
+        """Waits until no background all-reduce is in flight, then marks the group disconnected."""
         self._thread.wait()
         self.is_connected = False
 
@@ -185,7 +185,7 @@ class NamedSubgroup(Subgroup):
         return split(total, tensors)
 
     def all_gather_uneven(self, flat: tf.Tensor) -> list[tf.Tensor]:
-        """Returns each rank's tensor of one dimension; their lengths may differ."""
+        """Returns the 1-D tensor of each rank; their lengths may differ."""
         lengths = self.all_gather(tf.shape(flat), "tfdist.subgroup.lengths")
         lengths = tf.reshape(lengths, [self.size])
         longest = tf.reduce_max(lengths)

@@ -1,4 +1,4 @@
-"""The process group: all that a feature knows of communication."""
+"""The process group: the only interface through which tfdist's features communicate."""
 
 from __future__ import annotations
 
@@ -70,18 +70,20 @@ class ProcessGroup:
 
     Traced graphs stay valid, unless they have set `has_constants`. A subgroup is connected again by
     the next `split` with its name, and a graph that uses one must set `has_constants`. Subgroups
-    for "local steps" and "background" need neither. There, ranks notice a loss in different steps,
-    so there is no step that all could repeat. Their all-reduces return this rank's own values until
-    the ranks next synchronize their weights, and recovery calls `connect` for them.
+    for "local steps" and "background" need neither a new `split` nor `has_constants`. With those,
+    ranks notice a loss in different steps, so there is no step that all could repeat. Their
+    all-reduces return this rank's own values until the ranks next synchronize their weights, and
+    recovery calls `connect` for them.
 
     Attributes:
         global_world: All ranks, also during a local step.
         in_local_step: Whether the step runner is within a local step.
         has_constants: Whether `world`, `rank` or `size` was read while a graph was traced. When
             ranks change, recovery then has the steps traced again, and clears it.
-        round_comparison: What `round_barrier` compares, since local steps cannot.
+        round_comparison: The comparison between ranks that `round_barrier` runs, since local steps
+            have no barrier to run it in.
         first_random_stream: The first stream of random numbers of this rank's replicas; it stays
-            when ranks change.
+            the same when ranks change.
     """
 
     in_local_step = False
@@ -103,14 +105,21 @@ class ProcessGroup:
 
     @property
     def active_world(self) -> World:
-        """The ranks that collectives reach now; for decisions that stay right when ranks change."""
+        """The ranks that collectives reach now: only this rank during a local step, else all.
+
+        Unlike `world`, it does not set `has_constants`, so use it only for decisions that stay
+        right when ranks change.
+        """
         if self.in_local_step:
             return self.global_world.alone
         return self.global_world
 
     @property
     def world(self) -> World:
-        """The active world, for numbers that may become constants of a graph."""
+        """The same as `active_world`, for numbers that may become constants of a graph.
+
+        Reading it while a graph is traced sets `has_constants`, except in a local step.
+        """
         if not tf.executing_eagerly() and not self.in_local_step:
             self.has_constants = True
         return self.active_world
@@ -250,8 +259,8 @@ class ProcessGroup:
     def run_setup(self, collective: Callable[[], _Result], default: _Result) -> _Result:
         """Runs a collective that prepares a Keras method, or returns `default` if workers may join.
 
-        Such a worker prepares the method alone, long after the others, so all must do without the
-        result. Every rank must call this.
+        A worker that joins an elastic job prepares the method alone, long after the other ranks, so
+        all ranks must do without the collective's result. Every rank must call this.
         """
         if self.global_world.is_elastic:
             return default
@@ -275,8 +284,9 @@ class ProcessGroup:
 
         Returns the global batch size.
 
-        If the step's batch `is_last_read` and `EVEN`, that size is known before the barrier ends,
-        and a GPU or spare cores compute meanwhile.
+        `is_last_read` says that the step runs on the batch that was read last. If that batch is
+        also divided evenly (`EVEN`), the size is known before the barrier ends, so a GPU or spare
+        cores can compute meanwhile.
         """
         with outside_xla(), tf.device("CPU:0"):
             fingerprint = self._fingerprint.read_value()
@@ -307,7 +317,7 @@ class ProcessGroup:
         return bool(self.device) or self._executor.has_spare_cores
 
     def forget_evenness(self) -> None:
-        """Makes a step on the batch that was read last wait for its barrier."""
+        """Clears the `EVEN` bit of the batch that was read last, so its step awaits the barrier."""
         if self._computes_during_barriers:
             with tf.device("CPU:0"):
                 fingerprint = self._fingerprint.read_value()
@@ -338,7 +348,10 @@ class ProcessGroup:
         self._global_executor.mismatch = error
 
     def mismatch_in(self, message: str) -> TfdistError | None:
-        """Returns the barrier's error behind a message; TensorFlow passes on only its text."""
+        """Returns the recorded barrier error if `message` contains its text, else None.
+
+        TensorFlow passes on only the text of an error that is raised within a graph.
+        """
         error = self._global_executor.mismatch
         return error if error is not None and str(error) in message else None
 
@@ -439,7 +452,10 @@ class ProcessGroup:
         return self._global_executor.send(collective, "subgroup", in_order=True)
 
     def once_queued(self, awaited: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns what exists about when a collective is queued that waits for some tensors."""
+        """Returns tensors that are ready at about the time when a collective has been queued.
+
+        `awaited` are the tensors that the collective waits for; see `Backend.once_queued`.
+        """
         return self._global_executor._backend.once_queued(awaited)
 
     def in_program_order(self, communicate: Callable[[], _Result]) -> _Result:
@@ -447,7 +463,7 @@ class ProcessGroup:
         return self._global_executor.in_program_order(communicate)
 
     def between_collectives(self, operation: Callable[[], tf.Tensor]) -> tf.Tensor:
-        """Orders an operation that may use the control plane between the adjacent collectives."""
+        """Runs an operation that may use the control plane, in order with the collectives."""
         return self._executor.between_collectives(operation)
 
     def first_text(self, text: str, purpose: str) -> str:
@@ -503,7 +519,9 @@ class ProcessGroup:
         return self._control.broadcast_array(array, root)
 
     def send_to_chief(self, array: np.ndarray, source: int) -> np.ndarray:
-        """Returns another rank's array on rank 0 only.
+        """Sends the array of rank `source` to rank 0, and returns it there.
+
+        On other ranks, the result is meaningless.
 
         This is a collective without a barrier of its own: every rank must call it after one, with
         an array of the same shape and dtype. In an elastic job, call it within `StepRunner.commit`.
@@ -511,7 +529,9 @@ class ProcessGroup:
         return self._control.send_to_chief(array, source)
 
     def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
-        """Returns the arrays of all ranks, stacked by rank, on rank 0; elsewhere, none of them.
+        """Gathers the arrays of all ranks on rank 0, and returns them there, stacked by rank.
+
+        Other ranks get an empty array.
 
         This is a collective: every rank must call it. In an elastic job, call it within
         `StepRunner.commit`.
@@ -530,7 +550,7 @@ class ProcessGroup:
     # Timing.
 
     def measure_steps(self, clock: StepClock | None) -> None:
-        """Lets a clock time the steps that are traced from now on; None ends that."""
+        """Lets a clock time the steps that are traced from now on; None stops the timing."""
         self._executor.clock = clock
 
     def timed_read(self, next_batch: Callable[[], _Batch]) -> _Batch:

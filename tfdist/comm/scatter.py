@@ -46,7 +46,9 @@ class Scatter:
         self._pool = BufferPool()
 
     def __call__(self, make: Callable[[], Sequence[Message]]) -> Message:
-        """Returns this rank's message of those that `make` returns on rank 0, one for each rank.
+        """Sends each rank its message from rank 0, and returns this rank's message.
+
+        Only rank 0 calls `make`, which returns one message for each rank.
 
         This is a collective: every rank must call it.
         """
@@ -126,7 +128,10 @@ class BackgroundScatter:
         return self._thread.submit(lambda: run(self._scatter))  # type: ignore[return-value]
 
     def result(self, future: Future[_Result]) -> _Result:
-        """Waits for a function. The stall monitor knows a wait in this module for what it is."""
+        """Waits for a submitted function, and returns its result.
+
+        Waiting here, in this module, lets the stall monitor see that the rank waits for a message.
+        """
         return future.result()
 
     def _stop(self) -> None:

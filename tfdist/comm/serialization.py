@@ -109,7 +109,8 @@ _CODECS = {
 def dumps(value: object, codecs: Mapping[str, Codec] | None = None) -> bytes:
     """Serializes a value; `codecs` add types, by tag.
 
-    Raises `UnsupportedError` if it is too large, or naming an unknown type.
+    Raises `UnsupportedError` if the value is too large or contains an unknown type, which the error
+    names.
     """
     by_type = {codec.kind: (tag, codec) for tag, codec in {**_CODECS, **(codecs or {})}.items()}
     buffers: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Decides which of the replicas' gradient slices are one slice in a single process.
+"""Decides which slices of the replicas' sparse gradients to add, to match a single process.
 
 Clipping and Keras 3's optimizers square each slice, so it matters whether two slices of one row are
 added first.
@@ -55,7 +55,7 @@ def note_lookups(gradient: tf.IndexedSlices, lookups: Sequence[Lookup]) -> None:
 
 
 def lookups_of(gradient: tf.IndexedSlices) -> list[Lookup]:
-    """Returns what `note_lookups` has noted; empty if nothing."""
+    """Returns the lookups that `note_lookups` has recorded for a gradient, or an empty list."""
     # None stands for the tensor itself, to avoid a reference cycle.
     noted = _IndicesInfo(gradient.indices).lookups
     return [Lookup(gradient.indices if part is None else part, sharing) for part, sharing in noted]
@@ -86,7 +86,7 @@ class SliceMerger:
         return tf.concat([copy.indices for copy in self.copies], 0)
 
     def merge(self, keys: tf.Tensor) -> tuple[tf.Tensor, AddRows]:
-        """Returns the keys that remain, and a function that adds up the rows of each."""
+        """Returns the merged keys, and a function that adds up the rows of each merged key."""
         if self._by_index:
             merged, segments = tf.unique(keys)
         elif self._has_positions:

@@ -32,7 +32,9 @@ def begin_sparse(
     merges: bool,
     has_global_batch: bool,
 ) -> Callable[[], list[tf.IndexedSlices]]:
-    """Starts the all-reduce; the function that is returned finishes it, after the dense sums.
+    """Starts the all-reduce of sparse gradients, and returns a function that finishes it.
+
+    Call that function after the all-reduce of the dense values.
 
     This is a collective: every rank must call it. See `ProcessGroup.all_reduce` for the flags.
     """

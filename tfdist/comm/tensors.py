@@ -59,7 +59,7 @@ def with_copies(copies: Sequence[tf.Tensor]) -> tf.Tensor:
 
 
 def copies_of(total: Gradient) -> list[tf.Tensor] | None:
-    """Returns a sum's copies on this rank's devices, if a collective has left them there."""
+    """Returns the copies of a sum that a collective has left on this rank's devices, or None."""
     return _TensorInfo(total).copies
 
 
@@ -74,7 +74,7 @@ def with_lengths(tensor: tf.Tensor, lengths: tf.Tensor) -> tf.Tensor:
 
 
 def lengths_of(tensor: tf.Tensor) -> tf.Tensor | None:
-    """Returns what `with_lengths` has noted."""
+    """Returns the lengths that `with_lengths` has recorded for a tensor, or None."""
     return _TensorInfo(tensor).lengths
 
 

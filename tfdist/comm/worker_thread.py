@@ -13,7 +13,7 @@ _Result = TypeVar("_Result")
 
 
 class WorkerThread(Generic[_Result]):
-    """Calls functions in order, on the CPU, on a thread that starts with the first.
+    """Calls functions in order, on the CPU, on a thread that starts at the first `submit`.
 
     The thread is a daemon, unlike those of a thread pool: a failing rank must not wait at exit for
     a peer that never answers.

@@ -81,7 +81,7 @@ class AsyncRunner:
 
     @property
     def loss_lag(self) -> float:
-        """How many batches have entered, but not reached the loss."""
+        """How many batches have entered the pipeline, but have not reached the loss yet."""
         return min(self._number, (len(self._stages) - 1) // 2 / self._count)
 
     @property
@@ -218,7 +218,7 @@ class AsyncRunner:
         k: int,
         applied: int,
     ) -> list[tf.Tensor]:
-        """Returns the updates that stage k is about to repeat.
+        """Returns, for each variable of stage k, the update that weight prediction assumes repeats.
 
         With sharded optimizer state this is a collective: all ranks that share it must call it.
         """

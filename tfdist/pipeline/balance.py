@@ -37,9 +37,10 @@ def cuts_nested_models(model: keras.Model, balance: str | Sequence[int]) -> bool
 
 
 def _counted_calls(graph: Graph, count: int) -> list[int]:
-    """Returns the indices of the calls that a `balance` with this sum counts; none if it is wrong.
+    """Returns the indices of the layer calls that a `balance` list with the sum `count` covers.
 
-    With mixed precision, older releases of Keras 3 insert casts, which the user need not count.
+    The result is empty if that sum does not match the number of layers. With mixed precision, older
+    releases of Keras 3 insert casts, which the user need not count.
     """
     indices = list(range(len(graph.calls)))
     if len(indices) != count:
@@ -58,8 +59,8 @@ def stage_starts(
 ) -> list[int]:
     """Returns each stage's first layer, by "time", "parameters" or a list of layer counts.
 
-    `may_tie` lets stages share trainable weights; with `must_train` each gets some, if that is
-    possible.
+    `may_tie` lets stages share trainable weights; with `must_train`, each stage gets some trainable
+    weights if that is possible.
     """
     graph = graph_of(model, inline=cuts_nested_models(model, balance))
     if not isinstance(balance, str):

@@ -42,9 +42,9 @@ class CompiledStage:
     backward(dy, saved, W) -> dx, dW           W may differ from that of the forward pass
     ```
 
-    Both are pruned from one traced graph, so that nothing is computed twice. With `recompute`, only
-    the inputs and the results of random and stateful operations are saved, and the rest is
-    recomputed.
+    Both functions are pruned from one traced graph, so that nothing is computed twice. With
+    `recompute`, only the inputs and the results of random and stateful operations are saved, and
+    the rest is recomputed.
 
     Attributes:
         inexact_layers: The names of the layers whose losses may change if a batch is split.

@@ -12,7 +12,10 @@ from tfdist.pipeline.layers.training import step_number
 
 
 class Counters:
-    """The step count and the accumulated batches, relative to a `start` common to all stages."""
+    """Sets an optimizer's step count and accumulated batches to match one stage's progress.
+
+    Progress is a number of batches after `start`, a reading of the counters that all stages share.
+    """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
         self._optimizer = optimizer
@@ -26,7 +29,7 @@ class Counters:
         )
 
     def set(self, start: tf.Tensor, batches: tf.Tensor) -> None:
-        """Sets the counters to what they are after some batches."""
+        """Sets the counters to the values that they have `batches` batches after `start`."""
         count, waiting, steps = tf.unstack(start)
         if self._wrapper is None:  # Keras's own accumulation counts batches
             _assign(count_variable(self._optimizer), count + batches)
@@ -47,7 +50,8 @@ class Counters:
 def _position(start: tf.Tensor, batches: tf.Tensor) -> tf.Tensor:
     """Counts the batches since the last update before `start`.
 
-    If `steps` was lowered below the accumulated batches, the next batch updates.
+    If the number of batches per update was lowered below the number already accumulated, the next
+    batch causes an update.
     """
     return tf.minimum(start[1], start[2] - 1) + batches
 

@@ -107,8 +107,8 @@ def cut(
 def _add_specs_and_masks(model_cut: Cut, edges: Sequence[Edge]) -> None:
     """Adds the specs, masks and kinds of what crosses stages, by tracing a forward pass.
 
-    The symbolic graph does not tell: KerasHub's layers attach masks only inside `call`, and a dtype
-    policy may have changed.
+    The symbolic graph does not show them reliably: KerasHub's layers attach masks only inside
+    `call`, and a dtype policy may have changed.
     """
     tensors: dict[int, tf.Tensor] = {}
     # Keyed by the mask's id. Each entry holds its mask, so that the id is not reused.
@@ -183,7 +183,8 @@ def _dense_spec(tensor: tf.Tensor) -> tf.TensorSpec:
 def inseparable(calls: Sequence[LayerCall], may_tie: bool) -> Iterator[tuple[int, int]]:
     """Yields the pairs of calls that must be in one stage.
 
-    They share state or, unless `may_tie` is set, trainable weights.
+    Two calls must stay together if they share state, such as statistics or seeds. So must two that
+    share trainable weights, unless `may_tie` is set.
     """
     first: dict[int, int] = {}
     for index, call in enumerate(calls):

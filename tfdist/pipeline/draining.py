@@ -15,7 +15,7 @@ from tfdist.step.runner import runner_of
 
 
 def begin_steps(model: keras.Model, iterator: Iterator[object]) -> None:
-    """Prepares a pipeline for batches of an iterator; a new one starts an epoch."""
+    """Prepares a pipeline for the batches of an iterator; a new iterator starts an epoch."""
     hidden = model._hidden
     is_new = iterator is not model._hidden.iterator
     if is_new:

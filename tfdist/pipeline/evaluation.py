@@ -1,4 +1,7 @@
-"""Adds up the layers' summed losses in `evaluate`, where Keras averages them over the ranks."""
+"""Corrects layer losses that are sums over samples, in a pipeline's `evaluate`.
+
+Keras averages the layers' losses over the ranks, but such sums must be added up instead.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 def may_split_sums(pipeline: keras.Model, inputs: Sequence[tf.Tensor]) -> bool:
-    """Returns whether Keras is calling a pipeline on a shard, and its layers may add sums."""
+    """Returns whether Keras is calling a pipeline on a shard, and a layer's loss may be a sum."""
     if not in_replica() or step_context().step is None or not has_user_code(pipeline.model):
         return False
     step = current_step()
@@ -31,9 +34,10 @@ def may_split_sums(pipeline: keras.Model, inputs: Sequence[tf.Tensor]) -> bool:
 def scale_sums(
     losses: list[tf.Tensor], inputs: Sequence[tf.Tensor], outputs: Sequence[tf.Tensor]
 ) -> list[tf.Tensor]:
-    """Divides each sum over samples by the replica's share, by which Keras then multiplies it.
+    """Divides each loss that is a sum over samples by the replica's share of the batch.
 
-    `inputs` and `outputs` are those of the call that added the losses, with an unknown batch size.
+    Keras then multiplies the loss by that share, so the replicas' sums add up. `inputs` and
+    `outputs` are those of the call that added the losses, with an unknown batch size.
     """
     graph = inputs[0].graph
     if not losses or graph is not tf.compat.v1.get_default_graph() or not in_replica():

@@ -57,8 +57,8 @@ def predict_layouts(
 ) -> list[PipelineLayout]:
     """Returns every division of the ranks into pipelines, with its fastest micro-batch count.
 
-    It is one of `microbatches`, or 1, 2, 4 or 8 times the stages. `share_cores` is as for
-    `passes_s`.
+    The count is chosen from `microbatches`, or by default from 1, 2, 4 and 8 times the number of
+    stages. `share_cores` is as for `passes_s`.
     """
     ranks = hosts * ranks_per_host
     host_of = [rank // ranks_per_host for rank in range(ranks)]
@@ -146,8 +146,9 @@ def passes_s(
 ) -> float:
     """Simulates a step in which each rank runs its passes in order, as their inputs arrive.
 
-    Messages from one host to another go one after the other. With `share_cores`, ranks of a host
-    that compute at the same time are slower by as much; those on GPUs of their own are not.
+    Messages from one host to another go one after the other. With `share_cores`, n ranks of a host
+    that compute at the same time each take n times as long. Pass False for ranks that have GPUs of
+    their own.
 
     Example:
         >>> from tfdist.pipeline.schedule import gpipe
@@ -192,7 +193,7 @@ class _Simulation:
     def advance(self) -> bool:
         """Advances to the next end of a pass or arrival of a message.
 
-        Returns whether there is one.
+        Returns False if no such event is left.
         """
         for rank, slots in self.left.items():
             if rank not in self.running and slots and self._is_ready(rank, slots[0]):

@@ -64,7 +64,7 @@ class Neighbors:
     def receive_forward(self, minibatch: Minibatch) -> Minibatch:
         """Receives a minibatch from the previous stage.
 
-        The given one supplies the structure of the targets.
+        The argument `minibatch` supplies the structure of the targets.
         """
         targets = _targets(minibatch)
         specs = [self._specs[i] for i in self._used]

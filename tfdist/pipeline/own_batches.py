@@ -12,8 +12,8 @@ from tfdist.pipeline.stage_ranks import StageRanks
 def join_batches(batch: object, owners: StageRanks, group: ProcessGroup) -> object:
     """Concatenates what the ranks of this pipeline have read; all ranks must call it.
 
-    Only the first rank's values are trained on, and it passes its labels on. So if it alone reads,
-    the others get zeros.
+    Only the batch on the pipeline's first rank is trained on, and that rank passes its labels on.
+    So if no other rank of the pipeline has read samples, those ranks get zeros of the same shape.
     """
     parts = tf.nest.flatten(batch)
     tensors = [part for part in parts if part is not None]
@@ -36,7 +36,7 @@ def join_batches(batch: object, owners: StageRanks, group: ProcessGroup) -> obje
 
 
 def _join(tensor: tf.Tensor, shapes: np.ndarray, owners: StageRanks) -> tf.Tensor:
-    """Returns one component, given its shape on each rank."""
+    """Joins one tensor of the batch over this pipeline's ranks, given its shape on each rank."""
     for ranks in owners.pipelines:
         sample_shapes = {tuple(sample) for count, *sample in shapes[list(ranks)].tolist() if count}
         if len(sample_shapes) > 1:

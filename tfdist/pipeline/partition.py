@@ -18,8 +18,8 @@ def partition(
     best(n, k) = min over m < n of max(best(m, k - 1), costs[m] + ... + costs[n - 1])
     ```
 
-    Ties go to the least sum of squares, which balances the other stages too. A stage that is not
-    `is_allowed` costs infinity.
+    Ties go to the least sum of squares, which balances the other stages too. A stage for which
+    `is_allowed(start, end)` is false has infinite cost.
 
     Returns:
         The index of each stage's first layer; the first is 0.

@@ -24,7 +24,7 @@ def no_minibatches(stages: int) -> State:
 class Passes:
     """Traces the passes of this process's stages.
 
-    `together` minibatches share one loss. Each stage has five queues.
+    `together` is the number of minibatches that share one loss. Each stage has five queues.
 
     ```
     waiting[k]    the inputs of its next forward passes
@@ -112,7 +112,10 @@ class Passes:
             self._state["factors"][k] = [total]
 
     def update(self, which: Sequence[int], before: Callable[[], None] = lambda: None) -> None:
-        """Updates some stages with those sums, and starts new ones; see `Stages.apply`."""
+        """Updates some stages with their summed gradients, and clears the sums.
+
+        See `Stages.apply` for `before`.
+        """
         state = self._state
         factors = self._stages.factors
         context: AbstractContextManager[None] = nullcontext()
@@ -129,7 +132,7 @@ class Passes:
     def _busy(self, k: int) -> int:
         """Returns the key under which the passes of stage k are ordered.
 
-        In a pipeline over ranks, a rank's stages share a key: other ranks wait for its first
-        message.
+        In a pipeline over ranks, all stages of a rank share one key, so their passes run one after
+        another: other ranks are waiting for the rank's first message.
         """
         return k if self._stages.neighbors is None else self._stages.own.start

@@ -99,9 +99,9 @@ class PipelineModel(keras.Model):
         model: A Sequential model with an Input, a Functional one such as a KerasHub task, or a
             subclassed one that defines `pipeline_stages()` and `pipeline_inputs()`. It is not
             modified until `unpipelined`.
-        devices: Names such as "CPU:1", a number of this process's devices, or None for all of them
-            (for as many as a `balance` list has stages).
-        schedule: One of those above. Defaults to `"gpipe"`. The asynchronous ones keep the
+        devices: Names such as "CPU:1", a number of this process's devices, or None for all of them.
+            With None and a `balance` list, only as many devices are used as the list has stages.
+        schedule: One of the schedules above. Defaults to `"gpipe"`. The asynchronous ones keep the
             stages busier, and can lose accuracy.
         microbatches: The number of micro-batches per batch, for "gpipe" and "1f1b", 1 or more.
             Defaults to the number of stages.
@@ -111,8 +111,8 @@ class PipelineModel(keras.Model):
         recompute: Whether activations are recomputed in the backward pass, which saves their
             memory. Defaults to `False`.
         async_microbatches: The micro-batches of a batch for the asynchronous schedules, which
-            ignore `microbatches`. A stage updates once for each batch; with as many as stages,
-            weights are at most one update old. Defaults to 1.
+            ignore `microbatches`. A stage updates once for each batch. With as many micro-batches
+            as stages, weights are at most one update old. Defaults to 1.
         preprocess: Whether a KerasHub task's preprocessor is applied to the data. Defaults to
             `True`.
 

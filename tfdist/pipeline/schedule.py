@@ -19,10 +19,10 @@ class Slot(NamedTuple):
 
 
 class Staleness(NamedTuple):
-    """The updates of each stage by other minibatches between a pass and its minibatch's end.
+    """For each stage, how many updates lie between a pass and the end of that pass's minibatch.
 
-    A minibatch ends with the backward pass of stage 0: that is the moment whose weights every pass
-    should use, the same for all.
+    Only updates by other minibatches count. A minibatch ends with the backward pass of stage 0, and
+    all its passes should ideally use the weights of that moment.
     """
 
     forward: tuple[int, ...]
@@ -94,7 +94,8 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
     ```
 
     At most that many micro-batches wait there for their backward pass, however many a batch has.
-    With N - k of them, a stage would need each gradient at the moment when the next stage has it.
+    With only N - k initial forward passes, a stage would need each gradient as soon as the next
+    stage has computed it, which leaves no time to send it.
 
     Example:
         >>> print(draw(eager_1f1b(2, 4)))
@@ -102,7 +103,8 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
         stage 1   . F0 B0 F1 B1 F2 B2 F3 B3  .
 
     Reference:
-        Narayanan et al. 2021 (PipeDream-Flush), arXiv 2006.09503, figure 2, has N - k of them.
+        Narayanan et al. 2021 (PipeDream-Flush), arXiv 2006.09503, figure 2, begins with N - k
+        forward passes.
     """
     left = [collections.deque(_in_turns(2 * (stages - k) - 1, minibatches)) for k in range(stages)]
     done: set[tuple[int, str, int]] = set()
@@ -118,7 +120,7 @@ def eager_1f1b(stages: int, minibatches: int) -> list[Slot]:
 
 
 def _in_turns(first: int, minibatches: int) -> Iterator[tuple[str, int]]:
-    """Returns the passes of a stage that begins with some forward passes."""
+    """Yields a stage's passes: `first` forward passes, then backward and forward in turns."""
     yield from ((FORWARD, m) for m in range(min(first, minibatches)))
     for m in range(minibatches):
         yield BACKWARD, m
@@ -127,7 +129,7 @@ def _in_turns(first: int, minibatches: int) -> Iterator[tuple[str, int]]:
 
 
 def _needs(stage: int, direction: str, minibatch: int, stages: int) -> set[tuple[int, str, int]]:
-    """Returns the pass of another stage on which this one depends."""
+    """Returns the pass of another stage on which this pass depends, as a set; empty if none."""
     before = stage - 1 if direction == FORWARD else stage + 1
     return {(before, direction, minibatch)} if 0 <= before < stages else set()
 
@@ -174,8 +176,8 @@ def round_passes(stages: int) -> tuple[Slot, ...]:
     clock 2 r + 1    odd stages forward, even ones backward
     ```
 
-    They are given as those of minibatch 0: what was handed to the pipeline `clock // 2` rounds ago
-    has this pass now.
+    The slots are those of minibatch 0. In any round, a slot's pass runs on the minibatch that
+    entered the pipeline `clock // 2` rounds earlier.
 
     Example:
         >>> [f"{slot.direction}{slot.stage} -{slot.clock // 2}" for slot in round_passes(2)]
@@ -201,7 +203,8 @@ def active_passes(stages: int, number: int, last: int | None) -> tuple[Slot, ...
 class Pass(NamedTuple):
     """A pass of an asynchronous schedule.
 
-    Batches are counted from the first one of a step, so that steady steps are equal.
+    Batches are counted from the first one of a step, so that all steps of the steady state have
+    equal passes.
     """
 
     stage: int

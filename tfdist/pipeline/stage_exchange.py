@@ -1,4 +1,4 @@
-"""The exchange phase of a pipeline over ranks."""
+"""Exchanges gradients between the ranks that hold the same stage in different pipelines."""
 
 from collections.abc import Sequence
 

@@ -33,9 +33,9 @@ class StageFactors:
     """Adds to the sums after each backward pass, so that K-FAC keeps no activations alive.
 
     Args:
-        factors: The optimizer's.
-        runner: The strategy's.
-        variables: Those of each stage of this rank.
+        factors: The K-FAC factors of the optimizer.
+        runner: The step runner of the strategy.
+        variables: The variables of each of this rank's stages.
         seen: The layers whose calls these stages record.
         updates: The number of updates for each batch: 1, or in an asynchronous schedule one for
             each stage.
@@ -76,7 +76,11 @@ class StageFactors:
         back: Backward,
         earlier: Sums | None = None,
     ) -> Sums:
-        """Adds a micro-batch of stage k, if factors are due."""
+        """Returns the sums `earlier` with one more micro-batch of stage k added.
+
+        Its samples are always counted, but its factors are added only if K-FAC is due to update
+        them.
+        """
 
         def terms(calls: LayerCalls) -> _ByLayer:
             return {

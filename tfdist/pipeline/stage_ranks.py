@@ -1,4 +1,4 @@
-"""The updater of a pipeline over ranks."""
+"""Tracks which rank holds and updates each variable, in a pipeline that spans several ranks."""
 
 from __future__ import annotations
 
@@ -47,21 +47,22 @@ class Link(NamedTuple):
 
 
 class StageRanks(PartitionedUpdater):
-    """During an epoch, each rank holds only the weights and optimizer state of its stages.
+    """The updater of a pipeline that spans several ranks.
 
-    They are gathered afterwards.
+    During an epoch, each rank holds only the weights and optimizer state of its stages. The weights
+    are gathered on all ranks afterwards.
 
     The replicas of a stage that are in one of `shard_groups` divide its optimizer state and its
     update among them.
 
     Attributes:
         pipelines: The ranks of each pipeline, in the order of stages.
-        pipeline: Which of them this rank is in.
+        pipeline: The index of the pipeline that this rank is in.
         peers: The ranks that have this rank's stages.
-        shards: Those of them that share their optimizer state with it, if it `is_sharded`.
+        shards: The `peers` with which this rank divides the optimizer state, if `is_sharded`.
         along: The ranks of this pipeline.
-        before: The link to the rank before; None on the first one.
-        after: That to the next one; None on the last one.
+        before: The link to the previous rank; None on the pipeline's first rank.
+        after: The link to the next rank; None on the pipeline's last rank.
         epoch: The number of started epochs, which identifies the messages of an interrupted one.
     """
 
@@ -166,7 +167,7 @@ class StageRanks(PartitionedUpdater):
         return range(self.group_rank * per_rank, (self.group_rank + 1) * per_rank)
 
     def assign(self, stages: Sequence[Sequence[tf.Variable]]) -> None:
-        """Gives each variable to the ranks whose stages use it, and connects those that share one.
+        """Gives each variable to the ranks whose stages use it, and connects ranks that share one.
 
         All ranks must call it.
         """
@@ -260,8 +261,8 @@ class StageRanks(PartitionedUpdater):
     def _move_to_stage(self, slot: tf.Variable, variable: tf.Variable) -> None:
         """Moves pending gradients to the rank that holds their variable.
 
-        They are saved by rank, so with another cut they resume on a rank that would never apply
-        them. This is a collective: every rank must call it.
+        Pending gradients are saved by rank. If training resumes with other stage boundaries, they
+        may be on a rank that would never apply them. This is a collective: every rank must call it.
         """
         copy = first_copy(slot)
         is_mine = self.group_rank in StageInfo(variable).stage_ranks
@@ -335,7 +336,11 @@ class StageRanks(PartitionedUpdater):
     def from_owners(
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
     ) -> list[tf.Tensor]:
-        """All-gathers among the replicas of a stage; each has the state of a tied weight."""
+        """Returns `compute(variable)` for each variable, as computed by a rank that updates it.
+
+        The values are all-gathered among the replicas of a stage. That of a tied weight is not
+        sent, since every replica has its optimizer state.
+        """
         values = {
             id(weight): compute(weight)
             for weight in variables

@@ -1,4 +1,4 @@
-"""Has an optimizer, which was built for the whole model, update some stages."""
+"""Updates some of the stages with an optimizer that was built for the whole model."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def _update_over_ranks(
 def _spread_overflow(
     optimizer: keras.optimizers.Optimizer, gradients: list[tf.Tensor], owners: StageRanks
 ) -> list[tf.Tensor]:
-    """Makes the gradients NaN if any stage has overflowed, so that all skip the step.
+    """Makes the gradients NaN if any stage has overflowed, so that all stages skip the step.
 
     Without loss scaling, it does nothing.
     """

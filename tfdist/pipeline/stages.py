@@ -144,7 +144,9 @@ class Stages:
         self._runner.context.log_fallback(reason)
 
     def _check_lookups(self) -> None:
-        """Refuses tables whose slices plain Keras would clip or square before it adds them.
+        """Refuses lookup tables whose gradient slices plain Keras would clip or square one by one.
+
+        A pipeline adds the slices first, so it would train differently from the plain model.
 
         In a pipeline over ranks this is a collective, since stages may share a table.
         """
@@ -194,7 +196,7 @@ class Stages:
     def order(self, plan: Callable[[int, int], Sequence[Slot]], minibatches: int) -> list[Slot]:
         """Returns this process's passes of a batch.
 
-        A rank runs all its stages in a row, since other ranks wait for the last.
+        A rank runs all its stages in a row, since other ranks wait for its last stage.
         """
         if self._owners is None:
             return list(plan(len(self), minibatches))

@@ -1,9 +1,9 @@
-"""Finds the addresses at which this rank reaches TensorFlow's server on the others, by trying them.
+"""Finds, by trying them, the addresses at which this rank reaches other ranks' TensorFlow servers.
 
 A host name may not resolve elsewhere, or may resolve to loopback, and TensorFlow would retry such
 an address forever. So each rank first answers on the server's port with a random token, which tells
-it apart from whatever else listens at an address. Only the first rank of each host tries, and only
-the first rank of each other host, since the ranks of a host share their routes.
+it apart from whatever else listens at an address. Only the first rank of each host tries addresses,
+and it contacts only the first rank of each host, since the ranks of a host share their routes.
 """
 
 import contextlib

@@ -215,7 +215,7 @@ def _shard_optimizer(
     *,
     has_local_steps: bool,
 ) -> None:
-    """Gives the runner optimizer sharding, which a pipeline over ranks does by itself."""
+    """Sets up optimizer sharding on the runner; a pipeline over ranks shards by itself."""
     from tfdist.sharding.optimizer_sharding import OptimizerSharding
     from tfdist.sharding.redundant import RedundantSharding
     from tfdist.sharding.store import ShardStore

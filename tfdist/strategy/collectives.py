@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _HOROVOD_FUSION_BYTES = 128 * 2**20  # its own default
 _ON_DEVICES = ("auto", "engine", "hierarchical")
-"""The algorithms that have collectives of their own.
+"""The all-reduce algorithms that can run as collectives between devices.
 
-The others are plans of messages between hosts.
+The other algorithms are schedules of point-to-point messages, sent from host memory.
 """
 
 

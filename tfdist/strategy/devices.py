@@ -39,8 +39,9 @@ _FALLBACK_REASONS = (
     "NCCL does not support a GPU shared by two processes",
 )
 _claimed: dict[tuple[str, ...] | None, list[str]] = {}
-"""What `devices` became when the GPUs of other processes were hidden, which happens once in a
-process, and renumbers the rest.
+"""For each `devices` argument, the device names after the GPUs of other processes were hidden.
+
+A process hides GPUs only once, and doing so renumbers the remaining GPUs.
 """
 
 
@@ -145,7 +146,7 @@ def names_same_gpu(control: ControlPlane, hosts: Sequence[str], devices: list[st
 
 
 def _nccl_fallback_reason(names: Sequence[str], *, is_shared: bool) -> int:
-    """Returns the index in `_FALLBACK_REASONS` of why NCCL would refuse some devices."""
+    """Returns why NCCL would refuse the devices, as an index in `_FALLBACK_REASONS`; else 0."""
     is_split = any(
         len(tf.config.get_logical_device_configuration(gpu) or ()) > 1
         for gpu in tf.config.get_visible_devices("GPU")

@@ -1,6 +1,6 @@
 """Decides whether an elastic job uses Horovod.
 
-Horovod's NCCL can restart after a failure, which TensorFlow's cannot.
+Horovod's NCCL can restart after a failure, while TensorFlow's NCCL cannot.
 """
 
 import importlib
@@ -20,7 +20,8 @@ _log = logging.getLogger(__name__)
 def can_use_horovod(devices: list[str] | None, algorithm: str) -> bool:
     """Returns whether this process can use Horovod in an elastic job.
 
-    Named devices and logical GPUs may share a card, which NCCL refuses; algorithms are our own.
+    Devices that the user names, and logical GPUs, rule it out: they may share a card, which NCCL
+    refuses. So does any `algorithm` other than "auto".
     """
     if devices is not None or algorithm != "auto" or os.environ.get(COLLECTIVES) == "host":
         return False

@@ -74,33 +74,33 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
             or a `ClusterResolver`. Defaults to `"auto"`.
         fusion_bytes: The size limit of a gradient bucket in bytes; 0 disables fusion. Defaults to
             16 MiB, or to Horovod's 128 MiB when it runs on the CPUs of one host. A step that is
-            compiled on GPUs defaults to one bucket for each.
+            compiled on GPUs defaults to one bucket for each segment of its backward pass.
         compression: How gradients are compressed between hosts: "fp16", "bf16", "int8", "powersgd",
             a `compression.PowerSGD` with custom settings, or `None`. Defaults to `None`.
         algorithm: The all-reduce: "engine" is the backend's own; over MPI or TCP also "ring",
             "halving_doubling", "binary_blocks", "hierarchical", "hierarchical_master", "hybrid";
             "auto" picks the fastest by a cost model. Defaults to `"auto"`.
         pipelined: For a `PipelineModel`, whose stages are devices: how many ranks each pipeline
-            spans; `True` for 1. Defaults to `False`: each device is a replica.
-        check_input: How much of their input ranks compare: "auto" the start of each sample, "every"
-            all of it, "first" the first batch only, "off" nothing, not even the constants of steps.
-            Defaults to `"auto"`.
+            spans; `True` means 1. Defaults to `False`: each device is a replica.
+        check_input: How much of the input is compared between ranks. "auto" compares the start of
+            each sample, "every" all of the input, and "first" only the first batch. "off" compares
+            nothing, not even the constants of steps. Defaults to `"auto"`.
         sync: When ranks synchronize in `fit`, if not in every step: one of `tfdist.sync`. Defaults
             to `None`.
         elastic: Whether `fit` continues after a rank is lost. Enabled by default under
             `tfdist run --min-np`.
         shard_optimizer: Whether `fit` updates each variable on one rank, which alone holds its
             optimizer state; "hosts" for one rank of each host. Defaults to `False`.
-        loss_reduction: What a custom step means. With "auto" it describes the global batch, and
-            gives the result of one process. With "mean" or "sum" it runs unchanged on each
-            replica's samples, and the gradients are averaged or added. Defaults to `"auto"`.
+        loss_reduction: How a custom step is interpreted. With "auto" the step describes the global
+            batch, and gives the result of one process. With "mean" or "sum" it runs unchanged on
+            each replica's samples, and the gradients are averaged or added. Defaults to `"auto"`.
         shard_weights: Whether each rank holds only a shard of the weights, gradients and optimizer
             state (ZeRO stage 3, FSDP); "hosts" shards within each host. Needs one process for each
             device. Defaults to `False`.
         sync_batch_norm: Whether every batch normalization, also in a loaded model, uses the
-            statistics of the global batch. It costs two small all-reduces for each layer and
-            step. Defaults to `"auto"`: it does unless each replica has 32 samples or more, and
-            the replicas' samples are alike.
+            statistics of the global batch. It costs two small all-reduces for each layer and step.
+            Defaults to `"auto"`: the global statistics are used unless each replica has 32 samples
+            or more, and the replicas' samples are alike.
         global_randomness: Whether dropout and other seeded random operations draw what one process
             draws. Each replica then generates the numbers of the global batch, and keeps its shard.
             Defaults to `False`: each replica has a stream of its own.
@@ -228,12 +228,12 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
 
     @property
     def pipelined(self) -> int:
-        """How many ranks each pipeline spans; 0 if there are none."""
+        """How many ranks each pipeline spans; 0 if there are no pipelines."""
         return self._pipelined
 
     @property
     def topology(self) -> Topology:
-        """Hosts x processes x devices."""
+        """The layout of the job: its hosts, their processes, and the devices of each process."""
         return self._world.topology
 
     def __repr__(self) -> str:
@@ -361,8 +361,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         Args:
             model: A Keras model that was built, in this strategy's scope, on every rank. It may
                 also be a variable, layer, metric, `tf.Module` or `tf.train.Checkpoint`, or a list.
-            *optimizers: Its optimizers besides the compiled one, as in a custom training loop. If
-                one trains other models too, and with Keras 2, call its `build` on all ranks first.
+            *optimizers: The model's optimizers besides the compiled one, as in a custom training
+                loop. Call an optimizer's `build` on all ranks first if it also trains other models,
+                or if you use Keras 2.
 
         Example:
             >>> strategy = HierarchicalStrategy()
@@ -525,10 +526,11 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         return super().gather(value, axis)
 
     def explain_input(self, dataset: object) -> str:
-        """Reports which rank reads what of an input in `fit`, and why.
+        """Reports which part of an input each rank reads in `fit`, and why.
 
-        It takes any `x` of `fit`, and reads none of it. For a dataset that every rank iterates, it
-        shows whether a rank runs each transformation on all samples or on its own.
+        It accepts anything that `fit` accepts as `x`, and reads no data from it. For a dataset that
+        every rank iterates, it shows whether a rank runs each transformation on all samples or only
+        on that rank's samples.
 
         Example:
             >>> dataset = tf.data.Dataset.range(8).map(tf.square).batch(4)
@@ -543,8 +545,9 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
     def explain_step(self, model: keras.Model) -> str:
         """Reports how a model's steps run, why, and which tensors they gather.
 
-        The mode is "direct", "partitioned" or "whole batch". It is that of each step's
-        latest trace; before the first, it is the one expected for `fit`.
+        The mode is "direct", "partitioned" or "whole batch". The report gives the mode of each
+        step's latest trace. If no step has been traced yet, it gives the mode that is expected for
+        `fit`.
 
         Example:
             >>> print(HierarchicalStrategy(["CPU:0"]).explain_step(keras.Sequential()))

@@ -82,7 +82,10 @@ class ObjectCollectives:
         )
 
     def replayed(self, call: str, result: _Result) -> _Result:
-        """Returns the result of a collective on tensors; on a joining worker, the job's."""
+        """Returns `result`, or on a joining worker the result that the job got from the same call.
+
+        `result` comes from a collective on tensors, which a joining worker has run alone.
+        """
         is_elastic = self._runner.group.global_world.is_elastic
         if is_elastic and tf.executing_eagerly() and not is_running():
             (message,) = self._share_with_joining_workers([encode(result)], call)
@@ -91,7 +94,7 @@ class ObjectCollectives:
         return result
 
     def refuse_if_joining(self, call: str) -> None:
-        """Ends a worker that has yet to join, if it would compute a collective's result alone."""
+        """Raises on a worker that has yet to join, if it would run a collective alone."""
         # Within `fit`, it traces the step that it will run with the others.
         if self._runner.group.is_joining and (tf.executing_eagerly() or not is_running()):
             raise UnsupportedError(
@@ -106,7 +109,10 @@ class ObjectCollectives:
         return self._runner.group.is_joining or self._runner.recovery.has_just_joined
 
     def _share_with_joining_workers(self, messages: list[str], call: str) -> list[str]:
-        """Keeps a result for workers that join later; on such a worker, returns the job's."""
+        """Keeps the messages for workers that join later, and returns them.
+
+        On a joining worker, it returns the messages that the job has kept instead.
+        """
         result = "\n".join([call, " ".join(messages)]).encode()
         if len(result) > _MAX_REPLAYED_BYTES or self._kept_bytes > _MAX_KEPT_BYTES:
             result = b""
@@ -134,7 +140,7 @@ class ObjectCollectives:
 
 
 def check_eager(call: str, *, is_in_step: bool = False) -> None:
-    """Refuses a collective of Python in a graph, which would run it only while it is traced."""
+    """Refuses a collective on Python values in a graph, where it would run only during tracing."""
     if is_in_step or not tf.executing_eagerly():
         raise UsageError(
             "This call runs in Python between steps: move it out of the `tf.function` or step.",
@@ -143,7 +149,11 @@ def check_eager(call: str, *, is_in_step: bool = False) -> None:
 
 
 def encode(value: object) -> str:
-    """Serializes a value, or else the reason why that fails, so that all ranks raise alike."""
+    """Serializes a value as text.
+
+    If the value cannot be serialized, the text holds the reason instead, so that `decode` raises
+    the same error on all ranks.
+    """
     try:
         data = dumps((value, None), TENSOR_CODECS)
     except UnsupportedError as error:

@@ -6,11 +6,12 @@ from tfdist.errors import UsageError
 
 
 class ApiInUse:
-    """Which of the two this process uses.
+    """Records whether this process uses a strategy or `tfdist.horovod`.
 
     Attributes:
-        is_horovod: Whether it is between `init` and `shutdown`.
-        connected: The call that has connected it with other ranks, for good; empty if none has.
+        is_horovod: Whether the process is between `hvd.init` and `hvd.shutdown`.
+        connected: The name of the call that has permanently connected the process with other ranks;
+            empty if no call has.
     """
 
     def __init__(self) -> None:

@@ -74,7 +74,7 @@ class Options(StepOptions):
             )
 
     def _check_conflicts(self) -> None:
-        """Refuses the conflicts that need no other rank to be found."""
+        """Refuses the conflicts between arguments that can be detected without other ranks."""
         has_other_shards = self.shard_optimizer not in (False, self.shard_weights)
         arguments = {
             Feature.GLOBAL_RANDOMNESS: ("global_randomness", self.global_randomness),
@@ -159,14 +159,17 @@ def _check_sync(sync: object) -> None:
 def with_arguments_of(
     cls: Callable[_Parameters, Options],
 ) -> Callable[[Callable[[Options], _Result]], Callable[_Parameters, _Result]]:
-    """Gives a function of `Options` the signature of that class, for editors and at run time."""
+    """Returns a decorator that makes a function of one `Options` take that class's arguments.
+
+    Both editors and run-time inspection see the new signature.
+    """
     return functools.partial(_taking_arguments, cls)
 
 
 def method_with_arguments_of(
     cls: Callable[_Parameters, Options],
 ) -> Callable[[Callable[[_Self, Options], None]], Callable[Concatenate[_Self, _Parameters], None]]:
-    """Does the same for a constructor."""
+    """Returns a decorator like that of `with_arguments_of`, for a constructor."""
     return functools.partial(_taking_arguments, cls)
 
 

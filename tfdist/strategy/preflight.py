@@ -56,7 +56,7 @@ class Preflight:
             component.on_fit_ready(arguments)
 
     def after_fit(self, model: keras.Model, *, completed: bool) -> None:
-        """Leaves all ranks with the same state, unless an error has ended it."""
+        """Leaves all ranks with the same state, unless an error has ended `fit`."""
         for component in self._runner.components:
             component.on_fit_end(model, completed=completed)
         if completed:
@@ -85,7 +85,7 @@ class Preflight:
             component.on_train_on_batch(call)
 
     def before_dataset(self, dataset: tf.data.Dataset | None) -> None:
-        """Compares the ranks before a dataset is read, and gives all the same weights."""
+        """Compares the ranks before a dataset is read, and gives all ranks the same weights."""
         call = current_call()
         runner = self._runner
         is_client = runner.sync.has_client_data and is_trained_on(call)

@@ -1,6 +1,7 @@
 """What `reduce` adds to TensorFlow's: minima, maxima, and values of Python and NumPy.
 
-TensorFlow takes a Python number for a constant that all replicas share. Here each rank has its own.
+TensorFlow takes a Python number for a constant that all replicas share. Here each rank contributes
+its own number.
 """
 
 from collections.abc import Sequence
@@ -69,7 +70,7 @@ def reduce_extremum(
     group: ProcessGroup,
     collectives: ObjectCollectives,
 ) -> tf.Tensor:
-    """Returns the "MIN" or "MAX" over all replicas, given the copies of this rank's.
+    """Returns the "MIN" or "MAX" over all replicas, given the values of this rank's replicas.
 
     This is a collective: every rank must call it.
     """

@@ -65,7 +65,10 @@ def folder_name(command: Sequence[str]) -> str:
 
 
 def _stored_seeds(storage: Storage) -> str:
-    """Returns the seeds to go on with; empty if the script keeps its own. A new run stores them."""
+    """Returns the seeds that a restarted run should adopt, or "" to keep the current seeds.
+
+    A new run has no stored seeds yet, so it stores its current seeds and gets "".
+    """
     size = storage.sizes().get(_FILE)
     if size is None:
         record = {"command": shlex.join(sys.argv), "seeds": job_seeds.first_seeds()}

@@ -42,7 +42,10 @@ def holders_in(value: object) -> list[object]:
 
 
 def build_optimizers(holders: list[object], strategy: tf.distribute.Strategy) -> None:
-    """Creates their state, which the first step would do too late for a broadcast."""
+    """Creates the state of the optimizers among `holders`, and of the models' optimizers.
+
+    The first step would create that state too late for a broadcast.
+    """
     optimizers: list[keras.optimizers.Optimizer] = list(filter(_is_optimizer, holders))
     trained = [one for one in holders if not _is_optimizer(one) and _trainable_variables(one)]
     pairs = [(getattr(holder, "optimizer", None), [holder]) for holder in trained]
@@ -84,10 +87,10 @@ def variables_of(holders: list[object]) -> list[tf.Variable]:
 
 
 def reducible(value: object, group: ProcessGroup) -> object:
-    """Returns a variable as the values of its copies, since a script may assign it by rank.
+    """Returns a mirrored variable as per-replica values, and any other value unchanged.
 
-    TensorFlow takes all copies of a mirrored variable to be equal. For metric state, this is a
-    collective: every rank must call it.
+    TensorFlow takes all copies of a mirrored variable to be equal, but a script may assign a
+    different value on each rank. For metric state, this is a collective: every rank must call it.
     """
     if isinstance(value, MirroredVariable):
         return PerReplica([copy.read_value() for copy in value.values])

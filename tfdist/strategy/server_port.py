@@ -24,9 +24,10 @@ _TCP_OPTIONS = {
 
 
 class ServerPort:
-    """The port of a server. Create it before that starts, so that closing waits for no disk.
+    """The port of a gRPC server, which can be closed and opened again.
 
-    The closed port stays bound, so that no other program can take the server's place.
+    Create this object before the server starts, so that closing the port does not wait for the
+    disk. The closed port stays bound, so that no other program can take the server's place.
     """
 
     def __init__(self, port: int) -> None:
@@ -98,7 +99,11 @@ class ServerPort:
 
 
 def _sockets_on(port: int) -> Iterator[socket.socket]:
-    """Yields this process's TCP sockets with a local port. Each is valid until the next."""
+    """Yields this process's TCP sockets whose local port is `port`.
+
+    Each socket object is valid only until the loop moves on, when it is detached from its file
+    descriptor. The descriptor itself stays open.
+    """
     for name in os.listdir(_DESCRIPTORS):
         try:
             handle = _wrap(int(name))

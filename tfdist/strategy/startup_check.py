@@ -26,7 +26,11 @@ _KNOWN = np.arange(1, 8)
 _PERIODS = np.array([31, 29, 23, 19, 17, 13, 11])
 _TIMES = (1, 2000)
 _MAX_BUCKET_BYTES = 128 * 2**20
-"""NCCL's buffers depend on the algorithm that it chooses for a size, and not on that size."""
+"""The size limit of the test bucket.
+
+A larger one is not needed: NCCL's buffers depend on the algorithm that it chooses for a message,
+not on the message's exact size.
+"""
 
 
 def check_reduction(strategy: tf.distribute.Strategy, model: keras.Model | None = None) -> None:
@@ -36,7 +40,8 @@ def check_reduction(strategy: tf.distribute.Strategy, model: keras.Model | None 
 
     Args:
         strategy: The job's strategy.
-        model: The model that will run, if it is known. It decides on the size of a full bucket.
+        model: The model that will run, if it is known. Its weights determine the size of the test
+            bucket.
     """
     group = group_of(strategy)
     world = group.global_world
@@ -64,7 +69,7 @@ def starting_up(device: str, num_devices: int, rank: int) -> Iterator[None]:
     """Gives a job's first collectives a short time limit, and explains the errors of NCCL.
 
     Args:
-        device: The device that sends them; empty if they go through host memory.
+        device: The device that sends the collectives; empty if they go through host memory.
         num_devices: The number of devices of all ranks.
         rank: This process's rank.
     """
@@ -137,7 +142,7 @@ def _send_full_bucket(
 ) -> None:
     """Makes each NCCL communicator allocate its buffers, before activations fill the GPU.
 
-    NCCL does so when it first uses an algorithm, from the memory that TensorFlow has left.
+    NCCL allocates them when it first uses an algorithm, from the memory that TensorFlow has left.
     """
     rank = group.global_world.rank
 

@@ -91,19 +91,26 @@ def configure_cluster(control: ControlPlane, hosts: Sequence[str]) -> None:
 
 
 def keep_nccl_on_loopback() -> None:
-    """For a job on one host, where NCCL would still listen on the first external interface."""
+    """Makes NCCL use loopback, unless the user has chosen its interfaces.
+
+    Call it for a job on one host, where NCCL would still listen on the first external interface.
+    """
     os.environ.setdefault(NCCL_INTERFACES, "=lo")
 
 
 def _needs_all_pairs(*, on_gpus: bool) -> bool:
-    """Returns whether data goes through the servers. With NCCL, ranks only call the leader's."""
+    """Returns whether every rank must connect to the servers of all other ranks.
+
+    They must if data goes through the servers. With NCCL, ranks call only the leader's server.
+    """
     return not (on_gpus and tf.test.is_built_with_gpu_support())
 
 
 class _Server:
-    """This rank's server, which TensorFlow takes for a `ServerDef`.
+    """This rank's server, which is passed to TensorFlow in place of a `ServerDef`.
 
-    The definition has the GPUs and threads that are set when TensorFlow starts and reads it.
+    The definition takes its GPU and thread settings at the moment when TensorFlow starts and reads
+    it.
     """
 
     def __init__(self, addresses: Sequence[str], rank: int) -> None:
@@ -163,7 +170,7 @@ class _Server:
         self.connects_all_pairs = all_pairs
 
     def _call(self, servers: Sequence[int]) -> str:
-        """Connects to some ranks' servers, and returns the first failure, if any."""
+        """Connects to some ranks' servers, and describes the first failure; "" if none fails."""
         # Each rank begins with another server.
         for rank in sorted(servers, key=lambda rank: (rank < self._rank, rank)):
             try:
@@ -174,7 +181,11 @@ class _Server:
         return ""
 
     def _check_clients(self, num_ranks: int) -> None:
-        """Counts the connections, of which each rank has one. NAT would change their addresses."""
+        """Raises if the server has more connections than `num_ranks`; each rank opens one.
+
+        The connections are counted rather than checked by address, since NAT would change their
+        addresses.
+        """
         clients = self._port.clients()
         if len(clients) > num_ranks:
             self._port.drop_clients()
@@ -229,7 +240,10 @@ def patch_server_start(patch: Patch) -> None:
 
 
 def _keep_idle_connections() -> None:
-    """Keeps gRPC from dropping a connection after 30 to 60 minutes, which would be for good."""
+    """Keeps gRPC from dropping a connection that is idle for 30 to 60 minutes.
+
+    A dropped connection could not be opened again, since the servers' ports are closed.
+    """
     options = os.environ.get(_GRPC_OPTIONS, "").split(",")
     others = [option for option in options if option.partition("=")[0] not in ("", _IDLE_TIMEOUT)]
     os.environ[_GRPC_OPTIONS] = ",".join([*others, f"{_IDLE_TIMEOUT}={_NEVER}"])

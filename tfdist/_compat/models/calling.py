@@ -51,8 +51,8 @@ def call_with_weights(
 def call_context(layer: keras.layers.Layer, training: bool | None) -> Iterator[None]:
     """Makes the calls of sublayers in this context part of one call of `layer`.
 
-    Keras 3's `stateless_call` does not, so a sublayer's second call would clear the losses of its
-    first.
+    Keras 3's `stateless_call` does not group them in this way, so a sublayer's second call would
+    clear the losses of its first.
     """
     if not KERAS_3:
         yield

@@ -14,7 +14,7 @@ from tfdist._compat.variable_info import SubstituteInfo
 def own_weights(layer: keras.layers.Layer) -> tuple[list[tf.Variable], list[tf.Variable]]:
     """Returns a layer's trainable and other weights, without those of its sublayers.
 
-    Keras 2 lists lookup tables too.
+    In Keras 2, these lists may include lookup tables.
     """
     if KERAS_3:
         return layer._trainable_variables, layer._non_trainable_variables
@@ -43,13 +43,14 @@ def state_classes() -> tuple[type, ...]:
 def weight_losses(layer: keras.layers.Layer) -> list[Callable[[], tf.Tensor]]:
     """Returns the list in which Keras 2 keeps regularizers and functions given to `add_loss`.
 
-    They are bound to the layer's weights. Keras 3 keeps a regularizer in its variable instead.
+    These functions are bound to the layer's weights. Keras 3 keeps a regularizer in its variable
+    instead, so the result is empty.
     """
     return [] if KERAS_3 else layer._callable_losses
 
 
 def copy_keras_settings(source: tf.Variable, target: tf.Variable) -> None:
-    """Copies the settings that a Keras 3 variable has beside those of TensorFlow's."""
+    """Copies the settings, such as the regularizer, that Keras 3 adds to a TensorFlow variable."""
     if KERAS_3 and isinstance(source, keras.Variable):
         for name in ("trainable", "regularizer", "constraint", "overwrite_with_gradient"):
             setattr(target, name, getattr(source, name))

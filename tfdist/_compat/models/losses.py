@@ -9,7 +9,7 @@ from tfdist.attached import Field, Record
 
 
 class PenaltyInfo(Record):
-    """The penalty of an activity regularizer."""
+    """Records whether the penalty of an activity regularizer is a sum over the samples."""
 
     is_sum = Field[bool](False)
 
@@ -25,9 +25,9 @@ def is_broadcast(loss: tf.Tensor) -> bool:
 
 
 def without_empty_batch(loss: tf.Tensor, output: tf.Tensor) -> tf.Tensor:
-    """Zeroes the layers' loss of an empty batch, if `compute_loss` would also log it.
+    """Returns the layers' loss, or with Keras 2 zero if the batch is empty.
 
-    Keras 2 does, and a mean over no samples is NaN.
+    Keras 2's `compute_loss` also logs this loss, and a mean over no samples is NaN.
     """
     if KERAS_3:
         return loss
@@ -35,7 +35,10 @@ def without_empty_batch(loss: tf.Tensor, output: tf.Tensor) -> tf.Tensor:
 
 
 def track_loss(model: keras.Model, loss: tf.Tensor, output: tf.Tensor) -> None:
-    """Logs the result of `compute_loss` for a batch, unless that method has, as in Keras 2."""
+    """Adds the result of `compute_loss` for a batch to the model's loss metric.
+
+    With Keras 2 it does nothing, since `compute_loss` has already logged the loss.
+    """
     if not KERAS_3:
         return
     samples = tf.shape(output)[0]

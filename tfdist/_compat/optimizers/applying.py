@@ -63,7 +63,7 @@ def recreate_variables(
 ) -> None:
     """Creates the counter and the rate of an unbuilt optimizer again, under a strategy.
 
-    Keras 2 can update them as they are.
+    With Keras 2 it does nothing, since a strategy can update those variables as they are.
     """
     if KERAS_3:
         with strategy.scope():
@@ -101,8 +101,9 @@ def apply_reduced(
 def given_reduced(optimizer: keras.optimizers.Optimizer) -> Iterator[None]:
     """Makes a Keras 3 optimizer skip its all-reduce.
 
-    It has no argument for that, so its method is shadowed. Replicas run this interleaved, and any
-    may be the last to leave.
+    The optimizer has no argument for that, so its all-reduce method is replaced within this
+    context. Replicas run interleaved, so whichever replica leaves the context last restores the
+    method.
     """
     before = vars(optimizer).get(_ALL_REDUCE)  # that of a sharded optimizer, or another replica's
     skip = before if isinstance(before, _SkipAllReduce) else _SkipAllReduce(before)

@@ -153,5 +153,5 @@ def loss_scale_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
 
 
 def good_steps_of(optimizer: keras.optimizers.Optimizer) -> tf.Variable:
-    """Returns the variable in which it counts the steps since its scale last changed."""
+    """Returns the variable that counts the steps since an optimizer's loss scale last changed."""
     return unwrap(optimizer.step_counter) if KERAS_3 else optimizer._loss_scale._counter

@@ -27,7 +27,7 @@ class Update:
         optimizer: The optimizer that is called.
         gradients: The gradients that it is given.
         variables: Their variables.
-        is_reduced: Whether the caller has asked it to skip the all-reduce.
+        is_reduced: Whether the caller has asked the optimizer to skip the all-reduce.
         apply: Makes the original call, with any gradients.
     """
 
@@ -48,7 +48,7 @@ class InterceptionInfo(Record):
 
 
 def interceptor_within(optimizer: keras.optimizers.Optimizer) -> Interceptor | None:
-    """Returns the interceptor of an optimizer, or of one inside it."""
+    """Returns the interceptor of an optimizer or of an optimizer that it wraps; else None."""
     found = (InterceptionInfo(part).interceptor for part in nested(optimizer))
     return next(filter(None, found), None)
 
@@ -99,13 +99,13 @@ def name_of_apply() -> str:
 
 
 def applying_classes() -> list[type]:
-    """Returns the classes of Keras that implement that method."""
+    """Returns the classes of Keras that implement the method that `name_of_apply` names."""
     legacy = [] if KERAS_3 else [keras.optimizers.legacy.Optimizer]
     return [keras.optimizers.Optimizer, *legacy, *loss_scale_classes()]
 
 
 def result_of_apply(optimizer: keras.optimizers.Optimizer) -> tf.Variable | None:
-    """Returns what that method returns, for a call that is made later."""
+    """Returns what `apply` (Keras 2: `apply_gradients`) would return, for a deferred call."""
     return None if KERAS_3 else optimizer.iterations
 
 

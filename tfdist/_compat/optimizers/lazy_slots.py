@@ -34,10 +34,10 @@ class _Layout:
     """The two lists of an optimizer's variables, both in Keras's order.
 
     Attributes:
-        variables: All of them.
-        used: Those that the first update has needed.
-        trained: The keys of the weights of that update.
-        new: Learns of the other slots when they are listed.
+        variables: All variables of the optimizer.
+        used: The variables that the first update has needed.
+        trained: The keys of the weights that the first update has trained.
+        new: Is told of the remaining slots when `allocate_slots` adds them to the optimizer's list.
     """
 
     variables: list[keras.Variable]
@@ -103,7 +103,10 @@ def allocating_only(
 
 @functools.cache
 def _allocated_on_access(variable_class: type) -> type:
-    """Returns a subclass for code that finds a slot without the list, such as a TF checkpoint."""
+    """Returns a variable subclass that allocates a slot when its value is first accessed.
+
+    Some code, such as a TensorFlow checkpoint, finds slots without `optimizer.variables`.
+    """
 
     def get_missing(slot: keras.Variable, name: str) -> object:
         if name != "_value":
@@ -134,7 +137,10 @@ def _allocate(
 def allocate_slots(
     optimizer: keras.optimizers.Optimizer, needed_for: Sequence[keras.Variable] | None = None
 ) -> None:
-    """Allocates and lists all slots; given variables, only if one of them has none."""
+    """Allocates the optimizer's remaining slots, and adds them to `optimizer.variables`.
+
+    With `needed_for`, it does so only if one of those variables has no slots yet.
+    """
     layout = _OptimizerInfo.layout.get_own(optimizer, None)
     if layout is None or optimizer._variables is layout.variables:
         return
@@ -149,10 +155,11 @@ def allocate_slots(
 
 @contextlib.contextmanager
 def listing(optimizer: keras.optimizers.Optimizer, count: int) -> Iterator[None]:
-    """Returns a context in which an optimizer lists that many variables, if either list has them.
+    """Returns a context in which `optimizer.variables` fits `count` stored values.
 
-    Stored values may be those of either. Loading them leaves the choice as it was, since the other
-    ranks may not load anything.
+    A file may hold either the used variables or all variables. The optimizer lists the used ones if
+    there are `count` of them, and otherwise all. Its earlier list is restored afterwards, since the
+    other ranks may not load anything.
     """
     layout = _OptimizerInfo(optimizer).layout
     if layout is None:

@@ -13,7 +13,7 @@ def innermost(optimizer: keras.optimizers.Optimizer) -> keras.optimizers.Optimiz
 
 
 def inside(optimizer: keras.optimizers.Optimizer) -> list[keras.optimizers.Optimizer]:
-    """Returns the optimizer that this one wraps, the two of a `Blend`, or none."""
+    """Returns the optimizers that this one directly wraps: one, two for a `Blend`, or none."""
     wrapped = (getattr(optimizer, name, None) for name in ("inner_optimizer", "second_optimizer"))
     return [inner for inner in wrapped if inner is not None]
 
@@ -27,7 +27,7 @@ def leaves(optimizer: keras.optimizers.Optimizer) -> list[keras.optimizers.Optim
 
 
 def nested(optimizer: keras.optimizers.Optimizer) -> list[keras.optimizers.Optimizer]:
-    """Returns an optimizer and all inside of it, the outermost first."""
+    """Returns an optimizer and all the optimizers that it wraps, the outermost first."""
     if optimizer is None:
         return []
     optimizers = [optimizer]

@@ -162,11 +162,11 @@ def reset_moments(
     patterns: Sequence[str] | None,
     excluded: Sequence[str],
 ) -> list[str]:
-    """Resets moments, and returns their names.
+    """Resets an optimizer's moments, and returns their names.
 
-    A reset of all also resets a step counter that is used for bias correction.
-
-    Regular expressions on the names select them: `patterns`, or None for all, except `excluded`.
+    A moment is reset if its name matches a regular expression in `patterns` and none in `excluded`.
+    If `patterns` is None, every name matches, and a step counter that is used for bias correction
+    is reset too.
     """
     chosen = []
     with strategy.scope():
@@ -239,7 +239,10 @@ class Slots:
         *,
         flat: bool = False,
     ) -> None:
-        """Creates a slot of zeros for each variable, or `only` some; a `flat` one has one axis."""
+        """Creates a slot of zeros for each variable, or for those whose flag in `only` is true.
+
+        With `flat`, each slot is a vector with as many elements as its variable.
+        """
         wanted = [True] * len(variables) if only is None else only
         slots = [
             self._create_slot(variable, name, flat) if is_wanted else None
@@ -304,7 +307,7 @@ class Slots:
 def added_slots(optimizer: keras.optimizers.Optimizer) -> set[int]:
     """Returns the ids of the slots that 0.1.0 did not save, including those of inner optimizers.
 
-    Optimizers list them in `slots_since_1_0`. They may restart at 0.
+    Optimizers list them in `slots_since_1_0`. These slots can safely start again from zero.
     """
     ids: set[int] = set()
     for inner in nested(optimizer):

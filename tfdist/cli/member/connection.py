@@ -41,7 +41,10 @@ class Connection:
         self._sent_s = self._received_s = time.monotonic()
 
     def send(self, data: bytes) -> bool:
-        """Queues a message for `poll`, unless too many are waiting; Raft repeats what is lost."""
+        """Queues a message for `poll` to send, and returns whether it was queued.
+
+        If too many bytes are already waiting, the message is dropped; Raft repeats what is lost.
+        """
         if len(self._outgoing) > _MAX_UNSENT_BYTES:
             return False
         encrypted = self._cipher.encrypt(next(self._sent).to_bytes(12, "big"), data, None)

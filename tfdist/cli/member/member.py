@@ -61,7 +61,7 @@ class Member:
         self._refused_run = 0  # the last run that could not send its state
 
     def run(self) -> int:
-        """Runs workers until training ends, and returns its exit code."""
+        """Runs workers until training ends, and returns this member's exit code."""
         self._await_majority()
         self._log.change("leave", self._address)  # this member may have been restarted
         backoff_s = 1.0
@@ -147,7 +147,11 @@ class Member:
         return None
 
     def _founders(self, waited_s: float) -> list[str]:
-        """Returns the members to start a run with: all, or after a while enough of them."""
+        """Returns the members with which to start a run, or an empty list to keep waiting.
+
+        A run starts once all voting members are ready, or after `_GATHER_S` with at least
+        `min_ranks` ready members.
+        """
         ready = sorted(
             member
             for member in self._roster.offered
@@ -170,7 +174,7 @@ class Member:
     def _train(self, address: str, index: int) -> int:
         """Runs a worker until it exits, or the others start a run without it.
 
-        Returns its exit code.
+        Returns the worker's exit code, or `LEFT_OUT` if this member has stopped it.
         """
         founders = self._roster.founders
         variables = worker_environ(

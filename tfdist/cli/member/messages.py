@@ -1,8 +1,8 @@
 """Raft's messages as JSON.
 
-PySyncObj keeps commands as pickles. They stay on their member: a command travels as the name and
-arguments of a roster's method, from which the receiver makes its own. Snapshots are refused, since
-the log is never compacted.
+PySyncObj keeps commands as pickles. These pickles are never sent: a command travels as the name and
+arguments of a `Roster` method, from which the receiver builds its own pickle. Snapshots are
+refused, since the log is never compacted.
 """
 
 import json

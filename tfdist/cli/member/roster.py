@@ -19,7 +19,7 @@ class Roster:
         offered: The address of each member's worker, while they wait for the run to start.
         addresses: All current and former workers of the run, in order of arrival; empty before it
             starts.
-        founders: How many of them started together.
+        founders: How many of those workers started the run together.
         ended: The last run that has finished.
     """
 

@@ -34,7 +34,8 @@ class MemberTransport(Transport):
     A voting member connects to those with lower addresses. A member without a vote has an empty
     `address`, and connects to all.
 
-    Other threads only shake hands. All else happens in `poll`, on PySyncObj's thread.
+    Other threads only connect and run handshakes. Everything else happens in `poll`, on PySyncObj's
+    thread.
     """
 
     def __init__(self, address: str, others: Sequence[str], key: str) -> None:

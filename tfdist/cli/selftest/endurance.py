@@ -38,7 +38,7 @@ SHORT = Length(MIN_EPOCHS, 4)
 
 
 class Outcome(NamedTuple):
-    """The counts of one rank after each epoch, and the relative error of its last prediction."""
+    """A rank's resource counts after each epoch, and the relative error of its last prediction."""
 
     samples: list[dict[str, int]]
     error: float
@@ -102,14 +102,15 @@ def train(
 ) -> Outcome:
     """Trains on batches of three sizes; each epoch validates, saves a checkpoint and predicts.
 
-    Each step has another learning rate. All epochs are in one call of `fit`, whose end could
-    release what a long job never would. This is a collective: every rank must call it.
+    Each step has a different learning rate. All epochs run in one call of `fit`, since the end of
+    `fit` could release resources that a long job would keep. This is a collective: every rank must
+    call it.
 
     Args:
         model: A compiled model with the inputs and outputs of `build_model`.
         length: How long to train.
         folder: For the checkpoints.
-        count: Returns the counts; it is called at the end of each epoch.
+        count: Returns the counts of resources; it is called at the end of each epoch.
         callbacks: Further callbacks of `fit`.
         microbatches: 1, 2 or 4; a pipeline needs batch sizes that are multiples of it.
     """

@@ -49,10 +49,11 @@ class Growth(NamedTuple):
 
 
 def measure_growth(samples: Sequence[Mapping[str, int]], steps_per_epoch: int) -> list[Growth]:
-    """Compares the second fifth of a run with the last; the first fifth is the warm-up.
+    """Returns how much each resource has grown between the second and the last fifth of a run.
 
-    A leak raises both the lowest and the highest count of a fifth, whereas threads and buffers that
-    come and go move only one of the two. So the result has the pair that rose less.
+    The first fifth is the warm-up. A leak raises both the lowest and the highest count of a fifth,
+    whereas threads and buffers that come and go move only one of the two. So the result compares
+    either the lowest counts or the highest, whichever rose less.
 
     Args:
         samples: For each epoch, the counts by the names in `ALLOWANCES`.

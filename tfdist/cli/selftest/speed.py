@@ -143,7 +143,7 @@ def scaling(strategy: HierarchicalStrategy) -> Iterator[Result]:
 
 
 def _epoch(strategy: tf.distribute.Strategy, width: int, batch_size: int) -> Callable[[], float]:
-    """Returns a function that trains for an epoch, and returns its seconds.
+    """Returns a function that trains for one epoch and returns the seconds that it took.
 
     XLA is off, since MirroredStrategy cannot use it.
     """

@@ -78,8 +78,9 @@ class Training:
     """Builds a model, and trains it once to compile its step and measure its memory.
 
     Attributes:
-        peak_bytes: The most that the model and its steps have held on any of `gpus`; 0 without any.
-        loss: That of the latest epoch.
+        peak_bytes: The most memory that the model and its steps have held on any of `gpus`; 0
+            without GPUs.
+        loss: The loss of the latest epoch.
     """
 
     def __init__(
@@ -153,7 +154,7 @@ def _precision(policy: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _independent() -> Iterator[None]:
-    """Lets a rank train without a strategy; a local one would run tfdist's step, not Keras's."""
+    """Lets a rank train without a strategy; a local strategy would run tfdist's step."""
     previous = os.environ.get(INDEPENDENT)
     os.environ[INDEPENDENT] = "1"
     try:

@@ -33,7 +33,7 @@ _LONGEST_S = 0.1
 
 
 class _Echo(Subgroup):
-    """Ranks that all send what this one sends, in no time."""
+    """A stand-in for a subgroup, in which every rank instantly sends what this rank sends."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -211,8 +211,8 @@ def measure_exchange(step_s: float) -> float:
 
     This is a collective: every rank must call it.
 
-    Most of it is not transfer time: sending and receiving wait for a free core. Steps longer than
-    0.1 s are shortened to that.
+    Most of the added time is not transfer time: sending and receiving wait for a free core. Steps
+    longer than 0.1 s are shortened to 0.1 s.
     """
     strategy = HierarchicalStrategy(["CPU:0"])
     matrix = tf.random.stateless_normal([_SIDE, _SIDE], [1, 2])

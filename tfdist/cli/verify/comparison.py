@@ -42,7 +42,7 @@ class Entry:
         value: The unsharded value.
         group: A label shared by entries of one unit, such as all momentums of an optimizer.
         weight: For a slot or average, the key of its weight.
-        learning_rate: For a slot, that of its optimizer.
+        learning_rate: For a slot, the learning rate of its optimizer.
     """
 
     name: str
@@ -61,10 +61,13 @@ class Tolerance(NamedTuple):
     """How large an error may be.
 
     Attributes:
-        rtol: The error relative to a weight's update, or to a slot.
+        rtol: The error relative to the size of a weight's update, or of an optimizer slot's value.
         atol: The absolute error. Slots get none, since squared gradients are tiny.
-        floor: The part of the largest scale in a group that is added to each scale in it. A
-            gradient that should be zero is rounding noise, whose size follows the other gradients.
+        floor: The fraction of a group's largest scale that is added to the scale of each entry in
+            the group. An entry's scale is what `rtol` multiplies, such as the size of a weight's
+            update. With 0.01, a weight that has not moved may still be off by `rtol` times 1 % of
+            the largest update. A gradient that should be zero is rounding noise, which grows with
+            the other gradients.
     """
 
     rtol: float = 1e-2

@@ -36,7 +36,7 @@ class FileGuard:
     Args:
         scratch: The folder for redirected files. All ranks share it, as they would the real one.
         start_ns: Files that were last changed up to this time are protected.
-        recorder: It receives notes, and stops the script.
+        recorder: Receives notes on what was redirected or skipped, and can stop the script.
     """
 
     def __init__(self, scratch: pathlib.Path, start_ns: int, recorder: Recorder) -> None:

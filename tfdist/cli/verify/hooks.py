@@ -13,7 +13,11 @@ _PACKAGES = ("keras", "tf_keras", "tensorflow", "tfdist")
 
 
 def replace_everywhere(patch: Patch, owner: object, name: str, value: object) -> None:
-    """Replaces an attribute; that of a module also where Keras, TensorFlow or tfdist export it."""
+    """Replaces an attribute of a class or a module.
+
+    A module's attribute is also replaced in each module of Keras, TensorFlow or tfdist that exports
+    the same object under that name.
+    """
     original = getattr(owner, name)
     patch.set(owner, name, value)
     if not isinstance(owner, types.ModuleType):

@@ -1,4 +1,4 @@
-"""Takes a snapshot after each step, stores or compares it, and stops the script after the last."""
+"""Takes a snapshot after each step, stores or compares it, and stops the script at the end."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Recorder(abc.ABC):
     """The observer of one process's training steps.
 
     Attributes:
-        result: What it has observed.
+        result: What the recorder has observed.
         variables: The script's variables.
         strategies: The tfdist strategies of this process; the reference has none.
         is_in_step: Whether a step is running.
@@ -228,4 +228,4 @@ class RepeatRecorder(RankRecorder):
         self._process = REPEAT
 
     def _check_strategy(self, strategy: tf.distribute.Strategy) -> None:
-        """Accepts any, since the first run has checked it."""
+        """Accepts any strategy, since the first run has checked it."""

@@ -20,7 +20,7 @@ class Verdict(NamedTuple):
 
 
 def check_reference(reference: Result) -> Verdict | None:
-    """Returns a verdict if the run in plain Keras left nothing to compare with."""
+    """Returns a verdict if the run in plain Keras left nothing to compare with, else None."""
     if reference.problem:
         return _not_verified(reference.problem)
     if not reference.is_finished:
@@ -33,7 +33,7 @@ def check_reference(reference: Result) -> Verdict | None:
 
 
 def check_repeat(repeat: Result) -> Verdict | None:
-    """Returns a verdict if two runs in plain Keras differ from each other."""
+    """Returns a verdict if two runs in plain Keras differ from each other, else None."""
     if not repeat.differences:
         return None
     name, detail = repeat.differences[0]

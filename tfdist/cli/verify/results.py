@@ -34,7 +34,7 @@ class Result:
         is_finished: Whether the script has ended, or was stopped, without an error.
         problem: Why the script cannot be verified, if it cannot.
         has_strategy: Whether the script creates a strategy itself.
-        num_compared: The number of outputs and variables in the last snapshot.
+        num_compared: The number of outputs and variables in the largest snapshot that was compared.
         differing_step: The first step with differences; 0 stands for the initial weights.
         differences: The differences of that step.
         partitioning: Lines that list the gathers and replicated work of each traced step.
@@ -58,7 +58,7 @@ class Result:
 
 
 class Workspace:
-    """The temporary folder. Its files are pickles, so only this user may be able to write to it."""
+    """The temporary folder. Its files are pickles, so no other user must be able to write to it."""
 
     def __init__(self, path: str) -> None:
         self.path = pathlib.Path(path)

@@ -1,4 +1,8 @@
-"""What a script gets when it asks for a strategy: a stand-in, or one that draws as it does."""
+"""Replaces the strategy that a script asks for, so that the two runs can be compared.
+
+The run in plain Keras gets a stand-in that distributes nothing. The ranks get a real strategy that
+draws the same random numbers as one process.
+"""
 
 import contextlib
 

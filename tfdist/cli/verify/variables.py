@@ -55,7 +55,7 @@ class Variables:
         return [optimizer for optimizer in self._optimizers if id(optimizer) not in wrapped]
 
     def track(self, model: keras.Model | None) -> None:
-        """Adds the weights of a model, or without one, those of all layers."""
+        """Starts to track the weights of a model, or of all layers if `model` is None."""
         if model is None:
             self._track(self._layer_weights)
             return
@@ -148,7 +148,10 @@ class Variables:
 
 
 def read_outputs(outputs: Mapping[str, object]) -> Snapshot:
-    """Returns the floating-point results of a step; rounding may flip others, such as an argmax."""
+    """Returns the floating-point results of a step.
+
+    Other results, such as an argmax, are left out, since rounding may flip them.
+    """
     snapshot = {}
     for name, structure in outputs.items():
         parts = tf.nest.flatten(structure)

@@ -28,11 +28,13 @@ class Backend(abc.ABC):
         sum_dtypes: The dtypes that it can all-reduce; others are cast to one of them.
         has_subgroups: Whether `group` supports a subset of the ranks.
         device_subgroups: The subgroups between devices that it has created.
-        transport: Point-to-point messages, on which plans run; None if it has none.
+        transport: Point-to-point messages, on which tfdist runs its own collective schedules
+            (plans); None if the backend has no such messages.
         members: Reconfigures the job when ranks leave or join; None unless it is elastic.
         hosts: The address of each rank's host, where the launcher has given them; else empty.
-        gathers_equal_lengths: Whether it pads an all-gather, and so first exchanges the lengths.
-        has_gpu_kernels: Whether its own collectives take tensors on GPUs.
+        gathers_equal_lengths: Whether an all-gather pads the tensors to one length, and so must
+            first exchange their lengths.
+        has_gpu_kernels: Whether this backend's collectives take tensors on GPUs.
         local_rank_and_size: The local rank and local size, if a message would initialize TensorFlow
             and fix its GPUs; else None.
     """
@@ -52,13 +54,14 @@ class Backend(abc.ABC):
 
     @property
     def host(self) -> Backend:
-        """The backend for arrays of the host, and for other threads than the step's."""
+        """The backend for host arrays, and for threads other than the one that runs the step."""
         return self
 
     def once_queued(self, awaited: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns what exists about when a collective is queued that waits for some tensors.
+        """Returns tensors that are ready at about the time when a collective has been queued.
 
-        Kernels that are queued on its GPU afterwards can overlap with it.
+        `awaited` are the tensors that the collective waits for. GPU kernels that are queued after
+        the collective can overlap with it, so they should wait for the returned tensors.
         """
         return awaited
 
@@ -81,7 +84,7 @@ class Backend(abc.ABC):
     def all_reduce(self, tensors: list[tf.Tensor], name: str) -> list[tf.Tensor]:
         """Sums each tensor over all ranks.
 
-        All are of one dtype out of `sum_dtypes`; `name` is the same on all ranks.
+        All tensors have the same dtype, one of `sum_dtypes`; `name` is the same on all ranks.
         """
 
     def all_reduce_small(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
@@ -96,8 +99,9 @@ class Backend(abc.ABC):
         """Concatenates tensors of all ranks along axis 0, by rank; their lengths may differ."""
 
     def group(self, groups: Sequence[Sequence[int]]) -> Subgroup:
-        """Returns this rank's subgroup among disjoint groups, if there is no transport.
+        """Returns the subgroup that contains this rank, out of several disjoint groups of ranks.
 
-        This is a collective: every rank must call it.
+        Only a backend without a `transport` implements this method. This is a collective: every
+        rank must call it.
         """
         raise NotImplementedError(f"The backend {self.name!r} has no subgroups.")

@@ -134,9 +134,9 @@ def create_communicator(
 def _agree_on_backend(launch: Launch | None, *, votes_horovod: bool) -> str:
     """Chooses "horovod" if all ranks vote for it, else "tcp".
 
-    This is a collective: every rank must call it. A joining worker follows the job.
-
-    If it cannot, it is refused when it compares its settings with the job's.
+    This is a collective: every rank must call it. A worker that joins a running job and votes for
+    Horovod takes the job's backend; any other joining worker takes "tcp". If that is not the job's
+    backend, the worker is refused later, when it compares its settings with the job's.
     """
     from tfdist.comm.backends.tcp.backend import connect_members  # imports TensorFlow
     from tfdist.comm.backends.tcp.control_plane import TcpControlPlane

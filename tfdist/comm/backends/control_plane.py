@@ -49,26 +49,31 @@ class ControlPlane(abc.ABC):
 
     @abc.abstractmethod
     def broadcast_array(self, array: np.ndarray, root: int = 0) -> np.ndarray:
-        """Returns the array of rank `root`; all ranks pass one of its shape and dtype."""
+        """Returns the array of rank `root`. All ranks pass arrays of the same shape and dtype."""
 
     def send_to_chief(self, array: np.ndarray, source: int) -> np.ndarray:
-        """Returns the array of rank `source`, which is not 0, on rank 0.
+        """Sends the array of rank `source` to rank 0, and returns it there.
 
-        All ranks pass an array of its shape and dtype; the result of the others means nothing.
-        Without point-to-point messages, this is a broadcast.
+        `source` must not be 0. All ranks pass an array of the same shape and dtype. On ranks other
+        than 0, the result is meaningless. Without point-to-point messages, this is a broadcast.
         """
         return self.broadcast_array(array, source)
 
     def gather_to_chief(self, array: np.ndarray) -> np.ndarray:
-        """Returns the arrays of all ranks, stacked by rank, on rank 0; elsewhere, none of them.
+        """Gathers the arrays of all ranks on rank 0, and returns them there, stacked by rank.
 
-        All ranks pass one shape and dtype. Without point-to-point messages, this is an all-gather.
+        Other ranks get an empty array. All ranks pass the same shape and dtype. Without
+        point-to-point messages, this is an all-gather.
         """
         stacked = self.all_gather_array(array[None])
         return stacked[:0] if self.rank else stacked
 
     def all_to_all(self, messages: Mapping[int, bytes]) -> dict[int, bytes]:
-        """Sends non-empty messages to other ranks, and returns those for this one, by source."""
+        """Sends messages to other ranks, and returns the messages that this rank receives.
+
+        `messages` is keyed by destination rank, and the result by source rank. No message may be
+        empty.
+        """
         own = [[self.rank, destination, len(data)] for destination, data in messages.items()]
         routes = self.all_gather_array(np.array(own, np.int64).reshape(-1, 3))
         outgoing = {rank: np.frombuffer(data, np.uint8) for rank, data in messages.items()}
@@ -94,7 +99,7 @@ class ControlPlane(abc.ABC):
         os._exit(1)
 
     def open_mailbox(self) -> Mailbox | None:
-        """Opens a channel for out-of-band messages, if the backend has one.
+        """Opens a channel for out-of-band messages; returns None if the backend has none.
 
         All ranks must call it.
         """
@@ -110,7 +115,10 @@ class ControlPlane(abc.ABC):
         raise NotImplementedError
 
     def late_ranks(self) -> list[int]:
-        """Returns the ranks that this one is waiting for, if known; called from another thread."""
+        """Returns the ranks that this rank is waiting for, or an empty list if they are unknown.
+
+        It is called from another thread than the one that waits.
+        """
         return []
 
     def all_gather_host_names(self) -> tuple[str, ...]:

@@ -4,9 +4,9 @@ from tfdist.errors import RankMismatchError
 
 
 class Interrupt:
-    """Shared by the transports that carry one strategy's tensors.
+    """A signal that a rank has failed, shared by the transports that carry one strategy's tensors.
 
-    They check it only while idle, so steps pay nothing.
+    The transports check the signal only while they are idle, so it does not slow steps down.
 
     Attributes:
         reason: Which rank has failed, and why. It is never cleared, since the messages in flight
@@ -16,7 +16,7 @@ class Interrupt:
     reason = ""
 
     def check(self) -> None:
-        """Raises once there is a reason."""
+        """Raises `RankMismatchError` if `reason` is set."""
         if self.reason:
             raise RankMismatchError(
                 "A rank has failed within a step, which cannot be finished or undone: restart "

@@ -5,11 +5,14 @@ import numpy as np
 MAX_BYTES = 2**30
 """The limit for host arrays, which are split without a copy."""
 MAX_ELEMENTS = 2**31 - 1024
-"""The limit for the input and the result of a tensor collective; splitting those copies them."""
+"""The limit for the input and the result of a tensor collective. Splitting a tensor copies it."""
 
 
 def split_array(array: np.ndarray) -> list[np.ndarray]:
-    """Returns flat parts of at most `MAX_BYTES`, and at least one; views if it is contiguous."""
+    """Splits an array into one or more flat parts of at most `MAX_BYTES` each.
+
+    The parts are views if the array is contiguous.
+    """
     flat = array.reshape(-1)
     if flat.nbytes <= MAX_BYTES:
         return [flat]

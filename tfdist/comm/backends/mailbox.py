@@ -10,7 +10,7 @@ Message = dict[str, Any]
 class Mailbox(Protocol):
     """Small JSON messages between any two ranks.
 
-    No method waits, or raises for a lost rank; one thread uses it.
+    No method blocks, and none raises an error if a rank is lost. Only one thread uses a mailbox.
     """
 
     def send(self, rank: int, message: Message) -> None:

@@ -20,7 +20,8 @@ class Membership:
             is lost meanwhile.
         stop: Aborts the collectives in flight before a reconfiguration, also on the ranks that wait
             for them.
-        is_peer_error: Whether an error may be due to a lost rank that the mesh has not noticed yet.
+        is_peer_error: Tells whether an error may be due to a lost rank that the mesh has not
+            noticed yet.
 
     Attributes:
         is_joining: Whether this process is a joining worker, which is alone until `enter`.
@@ -54,7 +55,7 @@ class Membership:
     def reconfigure(self, state: object, *, admits: bool = False) -> list[tuple[int, Any]]:
         """Reconfigures the backend for the remaining ranks.
 
-        All of them call it, with no collective in flight.
+        All remaining ranks call it, with no collective in flight.
 
         Args:
             state: JSON-serializable data for the other ranks; None from a joining worker that lacks

@@ -35,7 +35,8 @@ def run_in_parts(
         name: The same on all ranks.
         input_shards: The group's size if the input has a shard for each member, as in a
             reduce-scatter or an all-to-all.
-        output_shards: The group's size if the result has one, as in an all-gather or an all-to-all.
+        output_shards: The group's size if the result has a shard for each member, as in an
+            all-gather or an all-to-all.
     """
     num_shards = max(input_shards, output_shards)
     length = tensors[0].shape.num_elements()
@@ -59,10 +60,11 @@ def run_in_parts(
 
 
 def check_length(tensor: tf.Tensor, growth: int) -> tf.Tensor:
-    """Returns the tensor, unless `growth` times its length passes the limit.
+    """Returns the tensor, after checking that `growth` times its length is within the limit.
 
     Raises:
-        InvalidArgumentError: If it does; TensorFlow's, when the graph runs, for a dynamic shape.
+        InvalidArgumentError: If the limit is exceeded. For a dynamic shape, TensorFlow's error of
+            this name is raised instead, when the graph runs.
     """
     max_length = limits.MAX_ELEMENTS // growth
     length = tensor.shape.num_elements()

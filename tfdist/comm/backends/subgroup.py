@@ -25,18 +25,18 @@ class Subgroup(abc.ABC):
 
     @abc.abstractmethod
     def reduce_scatter(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Sums tensors of one dimension, and returns this rank's shard out of `size` equal ones.
+        """Sums the ranks' 1-D tensors, and returns this rank's shard out of `size` equal ones.
 
         May write to `tensor`.
         """
 
     @abc.abstractmethod
     def all_reduce(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Sums tensors of one dimension. May write to `tensor`."""
+        """Sums the ranks' 1-D tensors. May write to `tensor`."""
 
     @abc.abstractmethod
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Concatenates tensors of one dimension and equal lengths."""
+        """Concatenates the ranks' 1-D tensors, which must have equal lengths."""
 
     @abc.abstractmethod
     def all_to_all(self, tensor: tf.Tensor, name: str) -> tf.Tensor:

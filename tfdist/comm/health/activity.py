@@ -24,7 +24,7 @@ _frames_lock = threading.RLock()
 
 
 class Activity(enum.IntEnum):
-    """From the most likely cause of a stall to the least."""
+    """What a rank is doing, ordered from the most likely cause of a stall to the least likely."""
 
     PYTHON = 0
     GRAPH = 1  # may compute, or wait in a collective of Horovod or NCCL
@@ -32,7 +32,7 @@ class Activity(enum.IntEnum):
 
 
 class Status(NamedTuple):
-    """A rank's answer to one that has waited for long."""
+    """What a rank reports about itself when another rank has waited for a long time and asks."""
 
     activity: int
     where: str
@@ -113,7 +113,10 @@ def find_activity(training_thread: int) -> tuple[Activity, str]:
 
 
 def stalled_ranks(statuses: Mapping[int, Status], size: int) -> dict[int, str]:
-    """Returns the ranks that others wait for, and what they do; all ranks if none stands out."""
+    """Returns the ranks that hold up the job, each with a description of what it is doing.
+
+    If no rank stands out, all ranks are returned.
+    """
     silent = [rank for rank in range(size) if rank not in statuses]
     if silent:
         return dict.fromkeys(silent, "does not answer: it is stopped or unreachable")

@@ -1,4 +1,7 @@
-"""Whether all ranks have the same purpose, and the error if not."""
+"""Checks that all ranks enter a barrier for the same purpose, and builds the error if not.
+
+A purpose is a text that says what a rank is about to do.
+"""
 
 import functools
 import re
@@ -22,7 +25,10 @@ SAME_STEPS = (
 def mismatch(
     texts: Sequence[str], left: np.ndarray, advice: str, *, has_failure: bool
 ) -> RankMismatchError:
-    """Builds an error from each rank's text: its purpose, or its reason if it has `left`."""
+    """Builds the error that lists what each rank was about to do, or why it has left.
+
+    `texts` holds each rank's purpose, or its reason for leaving where `left` is true.
+    """
     gone = [f"rank {rank} left ({text})" for rank, text in enumerate(texts) if left[rank]]
     present = [
         f"rank {rank} was about to: {text}" for rank, text in enumerate(texts) if not left[rank]

@@ -68,7 +68,7 @@ class _Failure(NamedTuple):
 
 
 class _Question(NamedTuple):
-    """Why a rank asks for the status of all."""
+    """Why a rank asks all other ranks for their status."""
 
     barriers: int
     is_overdue: bool  # whether it may abort the job; otherwise it warns
@@ -95,13 +95,15 @@ class Monitor:
 
     Attributes:
         mailbox: None until the first barrier, and in elastic jobs.
-        stop_vote: The vote on `stop_training`; this is its `VoteChannel`, except in elastic jobs.
-        num_barriers: How many this rank has entered.
+        stop_vote: The vote on `stop_training`; the monitor is its `VoteChannel`, except in elastic
+            jobs.
+        num_barriers: How many barriers this rank has entered.
         graphs_can_block: Whether graphs hold a library's collectives, so that waiting looks like
             computing.
         aborts_on_lost_rank: Whether TensorFlow's collectives are in use, which do not notice that a
             rank has died.
-        unwinding: The ranks that have failed but are still in `fit`, as to finish a checkpoint.
+        unwinding: The ranks that have failed but are still in `fit`, for example to finish a
+            checkpoint.
         heartbeat: Is called from time to time while this rank works in a long callback.
     """
 
@@ -159,7 +161,9 @@ class Monitor:
     def watching(
         self, method: str, is_in_step: Callable[[BaseException], bool]
     ) -> Iterator[Callable[[BaseException], None]]:
-        """Watches a Keras method, and yields a function that announces its error early.
+        """Watches a Keras method, and yields a function that reports an error to other ranks early.
+
+        An error of `fit` is otherwise reported only when it leaves this block.
 
         `is_in_step` says whether an error may have left a step's collectives unfinished.
         """
@@ -234,7 +238,8 @@ class Monitor:
     def end_local_step(self, *, wants_barrier: bool) -> bool:
         """Returns whether all ranks hold a barrier after this step.
 
-        When one wants to, each names its next step, and the latest counts.
+        When one rank wants a barrier, every rank proposes its own next step, and the barrier
+        follows the latest of these steps.
         """
         if wants_barrier and self.mailbox is not None:
             self._propose_stop()
@@ -312,7 +317,7 @@ class Monitor:
             self._check_stall()
 
     def _poll(self) -> bool:
-        """Sleeps, then receives and sends; False once stopped."""
+        """Sleeps, then receives and sends messages; returns False once the monitor is stopped."""
         num_reads = _READS_PER_POLL_IN_VOTE if self.stop_vote.is_open else 1
         for _ in range(num_reads):
             if self._stopped.wait(_POLL_S / num_reads):
@@ -450,7 +455,7 @@ class Monitor:
             heartbeat()
 
     def _leave_to_asker(self, question: _Question) -> None:
-        """Drops the question that this rank would ask, if another's will have the same result."""
+        """Skips this rank's own status query if another rank's query will have the same result."""
         wait = self.waiting
         if not question.is_overdue:
             if wait and question.barriers == self.num_barriers:
@@ -460,14 +465,17 @@ class Monitor:
             self._asked_s = self._idle_s
 
     def _delay_s(self) -> float:
-        """Returns the time until this rank's turn to ask. Each turn has twice as many ranks."""
+        """Returns how long this rank waits for its turn to ask the other ranks for their status.
+
+        Each turn includes twice as many ranks as the turn before it.
+        """
         if self.mailbox is None:
             return 0.0
         turn = place_in_line(self._control.rank, self._control.size).bit_length()
         return turn * _POLLS_PER_TURN * _POLL_S
 
     def _warn_after_s(self) -> float:
-        """Returns the wait of which this rank warns."""
+        """Returns after how many seconds of waiting this rank logs a warning."""
         if self.mailbox is not None or self._control.late_ranks():
             return _WARN_AFTER_S
         # It can name nobody, nor learn that another has warned. So such ranks warn one by one.

@@ -38,7 +38,8 @@ class StopVote:
 
     A flag in the next step's barrier would come one step too late for a script that stops all ranks
     at the same step, and must get the result of one process. So a rank that wants to stop asks the
-    others first. Each either asks the same, or declines because it has already continued.
+    others first. Each of the other ranks either wants to stop at the same step, or declines because
+    it has already continued.
 
     Attributes:
         channel: Reaches the other ranks.
@@ -98,7 +99,7 @@ class StopVote:
                 self._answer()
 
     def begin_request(self) -> None:
-        """Has the ranks that wait for this one's ballot serve its `Coordinator.request`."""
+        """Asks the ranks that wait for this rank's ballot to serve its `Coordinator.request`."""
         with self._lock:
             self._unannounced_request = self._num_served
             self._answer()
@@ -110,7 +111,7 @@ class StopVote:
             self._num_served += 1
 
     def end_barrier(self) -> None:
-        """Restarts the count of requests, so that a worker that has joined shares it."""
+        """Restarts the count of requests, so that a newly joined worker has the same count."""
         self._unannounced_request = None
         self._num_served = 0
 

@@ -63,10 +63,10 @@ class BackgroundReducer(BucketReducer):
                             of the previous one are in flight
     ```
 
-    TensorFlow has as many threads as cores, and all may be busy with long operations when a bucket
-    is ready; this thread waits for none of them, nor between two buckets. TensorFlow's threads do
-    not wait for it before all buckets are packed. The executor has the buckets packed, and so
-    all-reduced, in the same order on all ranks.
+    TensorFlow has as many threads as cores, and all of them may be busy with long operations when a
+    bucket is ready. The reducer's thread needs none of them, neither to start a bucket nor to go on
+    to the next. TensorFlow's threads wait for its results only after all buckets are packed. The
+    executor has the buckets packed, and so all-reduced, in the same order on all ranks.
     """
 
     def __init__(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
@@ -110,7 +110,7 @@ class BackgroundReducer(BucketReducer):
     def stop(self) -> None:
         """Waits until nothing is in flight, and discards the results.
 
-        They have failed with a lost rank, or are not needed.
+        Those all-reduces have either failed because a rank was lost, or are no longer needed.
         """
         stopped = concurrent.futures.Future[None]()
         self._queue.put((None, stopped))

@@ -17,8 +17,9 @@ class Message(NamedTuple):
     """A collective that a bucket yields to the executor.
 
     Args:
-        send: Runs it, given a name that is equal on all ranks.
-        ready: A tensor that exists once it can be sent; None if later buckets need not wait for it.
+        send: Runs the collective, given a name that is equal on all ranks.
+        ready: A tensor that is computed by the time the message can be sent; None if later buckets
+            need not wait for this message.
         is_started: Whether it is already in flight, so that `send` only waits for the result.
         in_order: Whether it must follow all earlier messages, even if the backend needs no order.
         is_within_host: Whether it is the step of a hierarchy that stays within each host.
@@ -49,7 +50,8 @@ class BucketReducer(abc.ABC):
     ```
 
     Attributes:
-        start_step: The first step in which it is used; earlier gradients are all-reduced exactly.
+        start_step: The first step in which the reducer is used; earlier gradients are all-reduced
+            exactly.
         is_low_rank: Whether its messages are small for any bucket, and its sums hold parts of
             earlier steps.
         crosses_hosts_once: Whether a bucket takes at most one message between hosts, and keeps no
@@ -76,7 +78,10 @@ class BucketReducer(abc.ABC):
 
 
 def next_message(steps: Steps, reply: object) -> tuple[Message | None, list[tf.Tensor]]:
-    """Returns the next message of a bucket, or its results."""
+    """Passes a reply to a bucket's generator, and returns the next message and the results.
+
+    That is `(message, [])` while the bucket has more messages, and `(None, results)` at its end.
+    """
     try:
         return steps.send(reply), []
     except StopIteration as end:
@@ -87,7 +92,10 @@ def run_steps(
     steps: Generator[Message, tf.Tensor, _Result],
     send: Callable[[Callable[[str], tf.Tensor]], tf.Tensor],
 ) -> _Result:
-    """Has `send` run each message in turn, where there are no buckets to interleave."""
+    """Runs each message of one generator through `send`, and returns the generator's result.
+
+    Use it where there are no other buckets to interleave.
+    """
     reply = None
     while True:
         try:
@@ -112,7 +120,7 @@ def when_due(
 
 
 def is_worth_compressing(tensors: Sequence[tf.Tensor]) -> bool:
-    """Returns whether a bucket is of float32, and large enough."""
+    """Returns whether a bucket is float32, has static shapes, and is large enough to compress."""
     return (
         tensors[0].dtype == tf.float32
         and are_known(tensors)

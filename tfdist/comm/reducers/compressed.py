@@ -17,7 +17,7 @@ from tfdist.xla.scopes import is_compiled
 class CompressedCollectives:
     """Sums flat float32 tensors over one rank of each of H hosts, `across`.
 
-    Each is the sum over the ranks `inside` its host.
+    Each rank's tensor is already summed over the ranks of its host, `inside`.
 
     ```
     reduce-scatter    encode H rows, all-to-all, decode, add in float32: rounds each element once
@@ -49,7 +49,7 @@ class CompressedCollectives:
         return self._finish(total, length // hosts)
 
     def all_reduce(self, flat: tf.Tensor, length: int, state: ReducerState) -> FlatSteps:
-        """Returns the sum of `length` elements."""
+        """Returns the sum over all hosts of a flat tensor of `length` elements."""
         hosts = self.across.size
         width = self._width(length)
         padded = _widened(tf.reshape(flat, [1, length]), hosts * width)
@@ -71,7 +71,7 @@ class CompressedCollectives:
         return is_cast and self.across.size == 2 and bool(self.device)
 
     def swap(self, flat: tf.Tensor, length: int) -> FlatSteps:
-        """Returns the encoded terms of both hosts, given this one's `length` elements."""
+        """Returns the encoded terms of both hosts, given this host's `length` elements."""
         rows = tf.reshape(flat, [1, length]) / self._divisor
         wire = tf.reshape(self._compressor.encode(rows), [-1])
         return (yield Message(lambda name: self.across.all_gather(wire, name), wire))
@@ -88,7 +88,10 @@ class CompressedCollectives:
         return self._finish(compressor.decode(wire, length), self.inside.size * length)
 
     def create_residuals(self, length: int, state: ReducerState, *, gathers: bool) -> None:
-        """Creates a reduce-scatter's residuals before tracing; an all-reduce's if `gathers`."""
+        """Creates the residuals of a reduce-scatter before tracing.
+
+        With `gathers`, it creates the residuals of a full all-reduce.
+        """
         if self._compressor.keeps_error:
             self._residual(state, "rows", [self.across.size, self._width(length)])
             if gathers:
@@ -134,9 +137,9 @@ class CompressedReduceScatter:
     """A reduce-scatter over all ranks: exact within hosts, then compressed between them.
 
     Args:
-        collectives: Between hosts.
-        order: With a shard for each rank of the job, the ranks by local rank and then by host. None
-            if each host has all shards.
+        collectives: The compressed collectives between hosts.
+        order: If each rank of the job has its own shard: all ranks, sorted by local rank and then
+            by host. None if each host has all shards.
     """
 
     def __init__(self, collectives: CompressedCollectives, order: list[int] | None) -> None:
@@ -154,7 +157,10 @@ class CompressedReduceScatter:
         )
 
     def steps(self, flat: tf.Tensor, state: ReducerState) -> FlatSteps:
-        """Yields the messages, and returns this rank's shard out of equal ones."""
+        """Yields the messages, and returns this rank's shard of the sum.
+
+        All shards have the same size.
+        """
         collectives = self._collectives
         order = self._order
         length = flat.shape[0] // self._inside.size

@@ -13,11 +13,11 @@ from tfdist.comm.tensors import Copies
 class DeviceReducer(BucketReducer):
     """A reducer that all-reduces a bucket in one call over all devices of all ranks.
 
-    Each device keeps its result. NCCL knows their topology.
+    Each device keeps its result. NCCL itself takes the topology of the devices into account.
 
     Args:
         backend: Connects the first devices of the ranks.
-        local: Adds a rank's copies before that, where `everyone` cannot be used.
+        local: Sums a rank's copies before `backend` all-reduces them, if `everyone` cannot be used.
         everyone: All devices of all ranks; None under Horovod, which knows one device per process.
     """
 

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 class HierarchicalReducer(BucketReducer):
     """Reduce-scatter inside each host, all-reduce of each shard across hosts, all-gather inside.
 
-    `inside` is the ranks of this host; `across` is those with this local rank on each host. Only
-    messages across are compressed, and each element is rounded twice, whatever the number of ranks.
-    Given a `device`, buckets and residuals stay there.
+    `inside` is the ranks of this host; `across` is the ranks with this rank's local rank, one on
+    each host. Only messages between hosts are compressed, and each element is rounded twice,
+    whatever the number of ranks. Given a `device`, buckets and residuals stay there.
     """
 
     def __init__(

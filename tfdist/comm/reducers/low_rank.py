@@ -17,7 +17,8 @@ MAX_UNROLLED_RANK = 8
 class LowRankReducer(BucketReducer):
     """The `PowerSGD` all-reduce, in two messages of the reducer `exact`.
 
-    Given a `device`, it does not wait for the host.
+    Given a `device`, it does not wait for the host. Below, M is a gradient as a matrix, P and Q are
+    its thin factors, and ' transposes.
 
     ```
     gradients of a bucket   matrices            others
@@ -159,7 +160,7 @@ class _Matrix:
 def householder_basis(matrix: tf.Tensor) -> tf.Tensor:
     """Returns the Q of a tall matrix's QR decomposition.
 
-    Unlike that of Gram-Schmidt, it is orthonormal also for dependent columns.
+    Unlike the result of Gram-Schmidt, Q is orthonormal even if the columns are linearly dependent.
     """
     rows, columns = matrix.shape
     normals = []

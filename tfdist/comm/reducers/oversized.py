@@ -49,7 +49,10 @@ def slice_along(tensor: tf.Tensor, axis: int, span: range) -> tf.Tensor:
 
 
 def _plan_cut(tensor: tf.Tensor) -> tuple[int, list[range]]:
-    """Returns the longest axis and its spans; none for a scalar, or an empty or unknown shape."""
+    """Returns a tensor's longest axis, and the ranges into which to cut that axis.
+
+    There are no ranges for a scalar, an empty tensor, or an unknown shape.
+    """
     elements = tensor.shape.num_elements()
     if not elements or not tensor.shape.rank:
         return 0, []

@@ -29,8 +29,8 @@ class Packer:
     ```
 
     On the host this is faster than adding each large value separately: the buffer is warm, and is
-    not copied again. Small values, those of a compiled step on GPUs, and all that stay on a
-    `device`, are concatenated by TensorFlow.
+    not copied again. TensorFlow concatenates the values instead if they are small, belong to a
+    compiled step on GPUs, or stay on a `device`.
     """
 
     def __init__(self, multiple: int = 1, *, device: str = "") -> None:
@@ -58,10 +58,9 @@ class Packer:
     ) -> Callable[[str | None], tf.Tensor]:
         """Prepares a host call that packs the values and applies `function` to the array.
 
-        The call returns the function's result as a tensor of `dtype`.
-
-        The result makes that call. Given the name of a collective it is stateful; else it does not
-        wait for earlier messages.
+        Returns a function that makes this call, and returns the result of `function` as a tensor of
+        `dtype`. If the returned function is given the name of a collective, the call is stateful.
+        If it is given None, the call does not wait for earlier messages.
         """
         if len(set(map(len, values))) > 1:
             raise InvalidArgumentError(
@@ -209,7 +208,7 @@ def split(total: tf.Tensor, like: Sequence[tf.Tensor]) -> list[tf.Tensor]:
 
 
 def _is_fused(values: list[Copies]) -> bool:
-    """Returns whether TensorFlow's operations pack them."""
+    """Returns whether the values are packed by TensorFlow's operations rather than by NumPy."""
     are_small = sum(size_bytes(copies[0]) for copies in values) <= _SMALL_BYTES * len(values)
     return _are_static(values) and (is_compiled_for_gpus() or are_small)
 

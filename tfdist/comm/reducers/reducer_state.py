@@ -38,7 +38,7 @@ class ReducerState:
     def local(self, name: str, layout: Sequence[int] | None) -> ReducerState:
         """Returns a nested scope whose variables other ranks need not have.
 
-        They fit only this rank, in this layout of ranks.
+        Its variables are valid only for this rank, and only with this `layout` of ranks.
         """
         return self.within(f"{_LOCAL}{name} {zlib.crc32(repr(layout).encode()):08x}")
 
@@ -55,8 +55,8 @@ class ReducerState:
 
         A new variable takes its restored value, or else that of `initializer`.
 
-        A residual is what this rank has not sent: it differs by rank, and the sum counts. Other
-        variables are equal on all ranks.
+        A residual is the part of a gradient that this rank has not sent yet. Residuals differ by
+        rank, and only their sum matters. Other variables are equal on all ranks.
         """
         name = f"{self.name}{name}"
         existing = self.variables.get(name)
@@ -74,9 +74,10 @@ class ReducerState:
         return self.variables[name].value
 
     def renumber_saved(self, number: int) -> None:
-        """Gives the earliest saved scope that is still unused the number of the next exchange.
+        """Renumbers the unused saved scopes, so that the earliest of them gets `number`.
 
-        Scopes are numbered by a step's all-reduces, of which earlier releases ran other ones.
+        Scopes are numbered by the all-reduces of a step, and the release that saved them may have
+        run other all-reduces.
         """
         parts = [name.partition("/") for name in self._saved]
         used = {name.partition("/")[0] for name in self.variables}
@@ -112,7 +113,10 @@ class ReducerState:
             tf.cond(tf.equal(factor, 1.0), lambda: tf.zeros([]), multiply)
 
     def restore(self, values: dict[str, np.ndarray]) -> None:
-        """Loads saved values, also for variables that do not exist yet; the others are zeroed."""
+        """Loads saved values, also for variables that do not exist yet.
+
+        An existing variable without a saved value of its shape is set to zero.
+        """
         self._saved.update(values)
         for name, (variable, _) in self.variables.items():
             saved = self._saved.pop(name, None)

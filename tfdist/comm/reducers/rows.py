@@ -55,7 +55,10 @@ def unpad_shard(shard: tf.Tensor, shape: tf.TensorShape, ranks: int, rank: int) 
 
 
 def _padded_rows(num_rows: int, ranks: int) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the tensor's row for each row of the shards, and whether that is no padding."""
+    """Returns two arrays with an entry for each row of the padded shards.
+
+    The first holds the row's index in the tensor, and the second is False where the row is padding.
+    """
     bounds = np.array([(rows.start, rows.stop) for rows in split_rows(num_rows, ranks)], np.int64)
     indices = bounds[:, :1] + np.arange(math.ceil(num_rows / ranks))
     is_real = indices < bounds[:, 1:]

@@ -18,13 +18,13 @@ from tfdist.xla.scopes import outside_xla
 class SubgroupReducer:
     """All-reduces gradients among some ranks, without a barrier.
 
-    They must call it in the same order, one call at a time.
+    These ranks must call it in the same order, one call at a time.
 
     Args:
         ranks: The ranks of the group.
         exact: The reducer that sums over them exactly.
         compressed: The reducer that compresses; `exact` if the group is on one host.
-        needs_graph: Whether the backend matches messages by names, which it learns only in a graph.
+        needs_graph: Whether the backend matches messages by name, which works only within a graph.
     """
 
     _numbers = itertools.count()

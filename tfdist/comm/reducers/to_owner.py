@@ -25,12 +25,14 @@ class OwnerReducer:
     from_owners    all-gather             both get a c | b d
     ```
 
-    Together they send as much as an all-reduce, if the shards are of similar size. If `group` is
-    the ranks of one host, each owner also all-reduces its shard with the corresponding owners on
-    other hosts, `across`. Weights are never `compressed`.
+    Together the two operations send as much as an all-reduce, if the shards are of similar size. If
+    `group` is the ranks of one host, each owner also all-reduces its shard with the corresponding
+    owners on other hosts, `across`. Only `to_owners` uses `compressed`, so weights are never
+    compressed.
 
-    That is `Route.OWNERS`. On `Route.ROWS`, each value is a matrix with a row for each rank, and
-    they are joined side by side. On `Route.ALL_REDUCE`, values are joined without padding.
+    The above describes `Route.OWNERS`. On `Route.ROWS`, each value is a matrix with a row for each
+    rank, and the matrices are joined side by side. On `Route.ALL_REDUCE`, values are joined without
+    padding.
     """
 
     def __init__(
@@ -215,7 +217,8 @@ class Chunks:
     def complete(self, index: int, result: tf.Tensor | None) -> tf.Tensor | None:
         """Records a chunk's result, and returns the full value after its last chunk.
 
-        The returned value keeps no bucket alive.
+        Returns None until all chunks of the value have a result. The returned value keeps no bucket
+        alive.
         """
         source = self.sources[index]
         if result is not None:

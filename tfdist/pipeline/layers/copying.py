@@ -78,7 +78,8 @@ def copy_on_devices(
 def copy_weights(source: keras.Model, target: keras.Model) -> None:
     """Copies weights from a model to its copy, or back.
 
-    Not by `set_weights`: in Keras 2 their order depends on what is frozen.
+    It does not use `set_weights`, since in Keras 2 the order of the weights depends on what is
+    frozen.
     """
     for pair in _top_level_pairs(source, target):
         for layer, copy in _nested_pairs(*pair):
@@ -109,7 +110,7 @@ def _transfer(top: keras.layers.Layer, top_copy: keras.layers.Layer) -> None:
 def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
     """Repeats quantization and LoRA, which replace and add weights after `build`, on a copy.
 
-    The config of an enclosing layer knows of neither.
+    The config of an enclosing layer records neither change.
     """
     mode = getattr(layer, "quantization_mode", None)
     config = getattr(layer, "quantization_config", None)  # since Keras 3.13
@@ -128,7 +129,7 @@ def _repeat_changes_of_weights(layer: keras.layers.Layer, copy: keras.layers.Lay
 def _match_losses(layer: keras.layers.Layer, copy: keras.layers.Layer) -> None:
     """Makes sure that a layer and its copy have equally many weight losses.
 
-    These are bound to the original's weights, so they cannot be transferred.
+    These losses are bound to the original's weights, so they cannot be transferred.
     """
     losses = weight_losses(layer)
     copied = weight_losses(copy)

@@ -35,7 +35,10 @@ class Edge:
 
 
 class LayerCall(NamedTuple):
-    """One call of a layer in a model, or with Keras 3 of an operation, as the `+` of a residual."""
+    """One call of a layer in a model.
+
+    With Keras 3 it may also be a call of an operation, such as the `+` of a residual connection.
+    """
 
     layer: keras.layers.Layer
     inputs: list[Edge]
@@ -57,7 +60,7 @@ class Graph(NamedTuple):
 
 
 def has_graph(model: keras.layers.Layer) -> bool:
-    """Returns whether it is a Functional model, or a Sequential one with known inputs."""
+    """Returns whether a layer is a Functional model, or a Sequential one with known inputs."""
     return isinstance(model, keras.Model) and functional_of(model) is not None
 
 
@@ -123,7 +126,7 @@ def _enter(
 ) -> list[tf.Tensor]:
     """Converts inputs as a nested model's call does, and runs its first layer.
 
-    Returns the results of both.
+    Returns the converted inputs, followed by that layer's outputs.
     """
     inputs = enter_model(node, tensors)
     first = graph.calls[0]

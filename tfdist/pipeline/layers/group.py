@@ -60,7 +60,7 @@ class LayerGroup(keras.layers.Layer):
         return call_with_weights(self, inputs, weights, self.regularized)
 
     def compute_mask(self, inputs: object, mask: object = None) -> None:
-        """Leaves the masks that the layers have attached."""
+        """Does nothing, so that the outputs keep the masks that the layers have attached."""
 
     def _get_regularization_losses(self) -> list[tf.Tensor]:
         weights = [weight for weight in self.trainable_weights if weight.regularizer is not None]

@@ -11,9 +11,10 @@ class AbortCheck:
     """A check that raises after a collective if the watchdog or a lost peer has aborted it.
 
     TensorFlow reports an NCCL operation as successful if it was launched, even if an abort has
-    ended it with garbage in its output. Only the next collective fails. So the results wait for a
-    next one: an all-reduce on the CPU, in a group of one, which sends nothing and copies nothing
-    from a GPU. TensorFlow refuses new collectives before it aborts NCCL, so there is no race.
+    ended it with garbage in its output. Only the next collective fails. So the results wait for an
+    extra collective: an all-reduce on the CPU, in a group of one, which sends nothing and copies
+    nothing from a GPU. TensorFlow refuses new collectives before it aborts NCCL, so there is no
+    race.
 
     Args:
         group_key: A key that no other group of the job has.

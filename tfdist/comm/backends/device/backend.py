@@ -62,9 +62,10 @@ class DeviceBackend(Backend):
         ]
 
     def all_gather(self, tensor: tf.Tensor, name: str) -> tf.Tensor:
-        """Gathers floats and messages of equal length on the device.
+        """Gathers on the device if the tensor is a float, or has the same length on all ranks.
 
-        The rest are counts and indices, which the host needs.
+        Other tensors are counts and indices, which the host needs, so the host backend gathers
+        them.
         """
         lengths = lengths_of(tensor)
         if lengths is not None and lengths.shape.rank == 0:
@@ -201,9 +202,10 @@ class DeviceSubgroup(Subgroup):
 
 
 def _as_words(collective: Callable[[tf.Tensor], tf.Tensor], tensor: tf.Tensor) -> tf.Tensor:
-    """Runs a collective that only copies; shorter dtypes, which it refuses, travel as float32.
+    """Runs a collective that only copies data, and returns its flat result.
 
-    The result is flat.
+    TensorFlow's collectives refuse dtypes of fewer than 4 bytes, so those are bitcast to float32
+    and back.
     """
     if tensor.dtype.size >= 4:
         return tf.reshape(collective(tf.reshape(tensor, [-1])), [-1])
@@ -217,7 +219,10 @@ def _of_length(result: tf.Tensor, source: tf.Tensor, growth: float) -> tf.Tensor
 
 
 def padded_length(rows: tf.Tensor) -> tf.Tensor:
-    """Rounds up by an eighth at most, to a multiple of `_MIN_ROWS`."""
+    """Rounds a number of rows up to one of a few lengths, all multiples of `_MIN_ROWS`.
+
+    The padding is at most an eighth of the rows, or `_MIN_ROWS` if that is more.
+    """
     rows = tf.maximum(rows, 1)
     powers = tf.constant([2**exponent for exponent in range(40)], tf.int64)
     step = tf.reduce_max(

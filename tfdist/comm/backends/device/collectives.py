@@ -23,9 +23,9 @@ _SUM = {"merge_op": "Add", "final_op": "Id"}
 class Collectives:
     """Creates the groups of a job, and keeps their collectives in one order on each device.
 
-    NCCL deadlocks if two ranks start collectives in different orders. Each takes its device's
-    ordering token, a variable, so that TensorFlow keeps the order of the program on a device, and
-    leaves the devices independent.
+    NCCL deadlocks if two ranks start collectives in different orders. Each collective takes its
+    device's ordering token, a variable, so that TensorFlow keeps the order of the program on a
+    device, and leaves the devices independent.
     """
 
     _keys = itertools.count(_FIRST_GROUP_KEY)  # process-wide, as TensorFlow's group keys are
@@ -62,8 +62,8 @@ class Collectives:
 class CollectiveGroup:
     """Collectives on flat tensors of equal length, one per local device in the group.
 
-    With several such devices they must run in a graph, since each waits for the others. `name` is
-    the same on all ranks.
+    With several local devices, a collective must run in a graph, since each device waits for the
+    other devices. `name` is the same on all ranks.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class CollectiveGroup:
 def _instance_key(name: str, tensor: tf.Tensor) -> int | tf.Tensor:
     """Returns a collective's instance key, which TensorFlow ties to one shape and dtype.
 
-    It is the same whether or not a rank knows the length when it traces.
+    The key is the same whether or not a rank knows the tensor's length while tracing.
     """
     start = zlib.crc32(f"{name} {tensor.dtype.name}".encode())
     length = tensor.shape.num_elements()

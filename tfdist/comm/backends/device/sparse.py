@@ -14,9 +14,10 @@ _MAX_EXACT_INDEX = 2**24  # in float32
 
 
 def can_send_indices_with_rows(copies: Copies, *, merges: bool) -> bool:
-    """Returns whether a gradient is for `gather_with_indices`; all ranks agree on that.
+    """Returns whether `gather_with_indices` can send a gradient; all ranks get the same answer.
 
-    Its slices must only be concatenated, since the host decides which ones are added.
+    That function only concatenates slices. It does not suit slices that must be added to each
+    other, since the host decides which ones to add.
     """
     gradient = copies[0]
     lookups = [lookup for copy in copies for lookup in lookups_of(copy)]
@@ -72,12 +73,14 @@ def gather_with_indices(
 def begin_sparse_all_reduce(
     copies: Copies, executor: Executor, *, has_peers: bool, merges: bool
 ) -> Callable[[], tf.IndexedSlices]:
-    """Exchanges and merges the indices, and returns a function that does so for the rows.
+    """Exchanges and merges a sparse gradient's indices, and returns a function for its rows.
+
+    The function exchanges and merges the rows, and returns the combined gradient.
 
     This is a collective: every rank must call it.
 
-    The indices decide on all shapes, which the host has to know. So it works on them itself, during
-    the backward pass.
+    The indices determine all shapes, which the host has to know. So the host processes the indices
+    itself, during the backward pass.
     """
     merger = SliceMerger(copies, by_index=merges)
     local = executor.local
@@ -107,7 +110,11 @@ def begin_sparse_all_reduce(
 def _all_reduce_rows(
     rows: tf.Tensor, own_keys: tf.Tensor, keys: tf.Tensor, executor: Executor
 ) -> tf.Tensor:
-    """Sums one row for each key of any rank; unlike an all-gather, that is bound by the table."""
+    """All-reduces a matrix that has one row for each key that occurs on any rank.
+
+    Unlike the result of an all-gather, this matrix is limited by the size of the table, however
+    many ranks there are.
+    """
     with tf.device("CPU:0"):
         count = tf.size(keys)
         positions = tf.unique(tf.concat([keys, own_keys], 0)).idx[count:]

@@ -32,7 +32,10 @@ _STDERR = 2
 
 
 class _Progress(NamedTuple):
-    """The notes of the graph."""
+    """What the graph has recorded in host variables about its collectives.
+
+    `started` counts the collectives so far. `pending` identifies the unfinished one, or is 0.
+    """
 
     started: int
     pending: int
@@ -43,9 +46,10 @@ class Watchdog:
 
     TensorFlow's own time-out would start a thread for each call, which sleeps for the whole time.
 
-    The graph notes in host variables that the kernels of a collective's inputs are queued, and
-    that it has finished. Only control edges lead to these notes, and no device waits for them. A
-    rank compiles, and waits for a busy peer in the barrier, before the first note.
+    Instead, the graph writes to host variables when the kernels of a collective's inputs are
+    queued, and again when the collective has finished. Only control edges lead to these writes, and
+    no device waits for them. Compiling, and waiting for a busy peer in the barrier, come before the
+    first write, so they do not count towards the time-out.
     """
 
     def __init__(self) -> None:
@@ -91,7 +95,7 @@ class Watchdog:
     def _calls(self) -> set[FrameType]:
         """Returns the calls into TensorFlow that are running.
 
-        A step that has failed may leave its note, but not its call.
+        A failed step may leave a collective recorded as pending, but its call is no longer running.
         """
         return {
             frame

@@ -10,7 +10,7 @@ from tfdist.comm.backends.subgroup import Subgroup
 
 
 class WatchedBackend(Backend):
-    """A backend without a transport, with a time-out."""
+    """Adds a time-out to the collectives of a backend that has no point-to-point transport."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend

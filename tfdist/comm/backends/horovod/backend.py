@@ -28,8 +28,9 @@ from tfdist.errors import InvalidArgumentError, LaunchError
 
 _GPU_FUSION_BYTES = 4 * 2**20
 _SMALL = 64
-"""Tensors of up to this many elements may derive from shapes, which TensorFlow folds into constants
-too.
+"""The largest number of elements for which a tensor is always hidden from constant folding.
+
+Such a small tensor may be computed from shapes, which TensorFlow also folds into constants.
 """
 
 
@@ -92,8 +93,8 @@ class HorovodBackend(Backend):
         """Hides a tensor's value from constant folding.
 
         Horovod's operations are not marked stateful, so TensorFlow would run one on a constant,
-        such as a batch size, only once: later the other ranks would wait for this one, or it would
-        reuse their old values.
+        such as a batch size, only once: in later steps the other ranks would wait for this rank, or
+        this rank would reuse their old values.
         """
         elements = tensor.shape.num_elements()
         is_small = elements is not None and elements <= _SMALL

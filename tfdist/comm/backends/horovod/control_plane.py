@@ -33,8 +33,8 @@ class HorovodControlPlane(ControlPlane):
 
     Args:
         hvd: The initialized module `horovod.tensorflow`.
-        connect: Returns None if TCP fails. Called lazily: it initializes TensorFlow, which fixes
-            the visible GPUs.
+        connect: Opens the TCP control plane, or returns None if TCP fails. Called lazily: it
+            initializes TensorFlow, which fixes the visible GPUs.
     """
 
     def __init__(self, hvd: ModuleType, connect: Callable[[], TcpControlPlane | None]) -> None:
@@ -139,7 +139,10 @@ def create_control_planes(hvd: ModuleType) -> tuple[HorovodControlPlane, Horovod
 
 @functools.cache
 def _connect(hvd: ModuleType, rank: int, size: int) -> SocketMesh | None:
-    """Connects the ranks, once a process; None if there is only one, or some are unreachable."""
+    """Connects all ranks over TCP, once per process, and returns the mesh.
+
+    Returns None if there is only one rank, or if some ranks cannot reach each other.
+    """
     if size == 1:
         return None
     # Horovod's all-gather of objects would unpickle what it receives.
@@ -166,7 +169,7 @@ def _connect(hvd: ModuleType, rank: int, size: int) -> SocketMesh | None:
 
 
 def _own_host() -> str:
-    """Returns this host's address on the interface that Horovod was told to use, if any."""
+    """Returns this host's address on the interface that Horovod was told to use, else ""."""
     interface = os.environ.get("HOROVOD_GLOO_IFACE", "").split(",")[0]
     for entry in psutil.net_if_addrs().get(interface, []):
         if entry.family.name == "AF_INET":

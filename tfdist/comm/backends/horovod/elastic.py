@@ -64,11 +64,11 @@ class ElasticHorovod:
     def stop(self) -> None:
         """Shuts Horovod down, even while it waits for a silent rank.
 
-        Its pending operations then fail on all ranks.
+        Horovod's pending operations then fail on all ranks.
 
-        If no rank is lost, all shut down together. Otherwise, or if that takes too long, its
-        sockets are shut down: reading first, since Gloo stalls if it is about to write to a closed
-        one.
+        If no rank is lost, all ranks shut down together. Otherwise, or if that takes too long,
+        Horovod's sockets are shut down. They are shut down for reading first, since Gloo stalls if
+        it is about to write to a closed socket.
         """
         shutdown = threading.Thread(target=self._hvd.shutdown, daemon=True)
         shutdown.start()

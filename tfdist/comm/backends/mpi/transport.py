@@ -174,8 +174,9 @@ def wait_until(
 
     The first few polls are immediate, which suits shared memory. Later ones back off exponentially.
 
-    MPI's own waits spin, and so take the core on which another rank computes. For `awake_s` it only
-    yields the core between polls, since waking up takes as long as a short message.
+    MPI's own waits spin, and so take the core on which another rank computes. For the first
+    `awake_s` seconds, this function does not sleep and only yields the core between polls, since
+    waking up takes as long as a short message.
     """
     for _ in range(_IMMEDIATE_POLLS):
         if answer := poll():

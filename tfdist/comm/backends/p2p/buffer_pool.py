@@ -13,7 +13,7 @@ _MAX_SIZES = 1024
 class BufferPool:
     """A pool that reuses an array once nothing refers to it or to a view of it.
 
-    The least recently used sizes are evicted.
+    When the pool has too many different sizes, it drops the buffers of the least recently used one.
 
     Example:
         >>> pool = BufferPool()

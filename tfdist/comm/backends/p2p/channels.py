@@ -35,7 +35,7 @@ class SendQueue:
     def put(self, epoch: int, arrays: Sequence[np.ndarray]) -> None:
         """Queues arrays, or raises the error of an earlier send.
 
-        A receiver that expects a later epoch discards them.
+        A receiver that expects a later epoch than `epoch` discards the arrays.
         """
         if self._error is not None:
             raise self._error
@@ -54,7 +54,7 @@ class SendQueue:
 
 
 class Inbox:
-    """A receive queue, which a thread fills from an `SendQueue` over a dedicated transport."""
+    """A receive queue, which a thread fills from a `SendQueue` over a dedicated transport."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -63,12 +63,18 @@ class Inbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-inbox").start()
 
     def expect(self, epoch: int, count: int) -> None:
-        """Announces `count` messages of an epoch; a rank that expects none can exit."""
+        """Tells the thread to receive `count` more messages of an epoch.
+
+        The thread receives only expected messages, so a rank that expects none can exit.
+        """
         for _ in range(count):
             self._expected.put(epoch)
 
     def get(self, kinds: Sequence[Kind]) -> list[np.ndarray]:
-        """Waits for the next message of arrays of these kinds; raises if the sender is lost."""
+        """Waits for the next message and returns its arrays, which must match `kinds`.
+
+        Raises the transport's error if the sender is lost.
+        """
         message = self._arrived.get()
         if isinstance(message, Exception):
             raise message

@@ -1,4 +1,7 @@
-"""One rank's schedule within a plan, and its execution state on an array."""
+"""One rank's messages in a plan, and their state while the plan runs on an array.
+
+A plan describes a collective as rounds of transfers between ranks.
+"""
 
 import itertools
 from collections.abc import Iterator
@@ -40,9 +43,9 @@ class RankSchedule(NamedTuple):
 def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
     """Compiles a plan for one rank, into messages of at most `chunk` elements.
 
-    A message depends on the receives of earlier rounds that overlap it: a send, since it carries
-    their sum; a receive, so that the order of additions is fixed and the result is bitwise
-    reproducible.
+    A message depends on the receives of earlier rounds that overlap it. A send must wait for them
+    because it carries their sum. A receive must wait for them so that the order of additions is
+    fixed, which makes the result bitwise reproducible.
 
     Example:
         >>> from tfdist.plans.ring import ring
@@ -69,7 +72,10 @@ def schedule_for(plan: Plan, rank: int, chunk: int) -> RankSchedule:
 
 
 def _dependencies(receives: list[Chunk], sends: list[Chunk]) -> tuple[np.ndarray, np.ndarray]:
-    """Returns pairs of indices: a message, and an overlapping receive of an earlier round."""
+    """Returns two arrays of indices that pair each message with the receives it depends on.
+
+    Those are the overlapping receives of earlier rounds. Messages index into `receives + sends`.
+    """
     spans = [(message.round, message.start, message.stop) for message in receives + sends]
     rounds, starts, stops = np.array(spans, np.int64).reshape(-1, 3).T
     pairs = [np.empty((2, 0), np.int64)]

@@ -19,7 +19,7 @@ _LONG = 2**20
 
 
 def measure_network(communicator: Communicator, topology: Topology) -> Network:
-    """Times messages between neighbours inside the hosts and across, and additions.
+    """Measures the speed of messages within hosts and between hosts, and of adding arrays.
 
     All ranks get the same answer.
 
@@ -30,8 +30,8 @@ def measure_network(communicator: Communicator, topology: Topology) -> Network:
     bytes per second = bytes of 2^20 elements / (their time - latency)
     ```
 
-    Takes about 0.1 s on a wire of 1 Gbit/s. A level that the job does not have is taken to be as
-    fast as the other one.
+    Takes about 0.1 s on a wire of 1 Gbit/s. If the job has only one of the two kinds of link, the
+    other kind is taken to be equally fast.
     """
     control, backend = communicator
     if backend.transport is None or backend.size == 1:
@@ -66,7 +66,7 @@ def _measure_link(
 def _exchange(
     control: ControlPlane, runner: PlanRunner, pairs: Sequence[Sequence[int]], length: int
 ) -> Callable[[], None]:
-    """Both ranks of each pair send `length` elements to the other."""
+    """Returns a function in which the two ranks of each pair swap `length` elements."""
     first, second = np.array(pairs).T
     both = np.concatenate([first, second]), np.concatenate([second, first])
     starts = np.repeat([0, length], len(pairs))

@@ -27,10 +27,11 @@ class PlanRunner:
     ```
 
     No round waits for the previous one to end, and all receives are posted at once: a window of a
-    few chunks would leave a link with a long queue idle. Replacing is safe, since the incoming sum
-    contains what was sent from there.
+    few chunks would leave a link with a long queue idle. Receiving directly into the array is safe:
+    the incoming sum includes what this rank sent from that part of the array, so the send is
+    already over.
 
-    After a rank is lost it holds stale requests, so the remaining ranks need a new runner.
+    After a rank is lost, the runner holds stale requests, so the remaining ranks need a new runner.
 
     Args:
         transport: Carries the messages.

@@ -88,7 +88,8 @@ def _create_backend(
 def connect_members(launch: Launch | None, key: str = "") -> ElasticMesh:
     """Connects the mesh of an elastic job.
 
-    If a rank does not start, it exits so that our launcher may restart the job.
+    If another rank does not start in time under tfdist's launcher, this process exits so that the
+    launcher can restart the job. Under other launchers, it raises `TimeoutError`.
     """
     try:
         mesh = cast("ElasticMesh", _mesh(launch, key, is_elastic=True))

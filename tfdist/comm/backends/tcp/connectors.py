@@ -30,7 +30,10 @@ class Acceptor:
         self._rank = rank
 
     def advance(self) -> socket.socket | None:
-        """Returns the connection once it is open; raises `ConnectionError` if the peer has left."""
+        """Returns the connection if it is open by now, else None.
+
+        Raises `ConnectionError` if the peer has left without connecting.
+        """
         # This is read first, since a peer may connect, send everything and leave at any moment.
         has_left = self._mesh.has_left(self._rank)
         connection = self._mesh.take_accepted(self._channel, self._rank)
@@ -60,7 +63,10 @@ class Dialer:
             poll.register(self._handshake.connection, events)
 
     def advance(self) -> socket.socket | None:
-        """Returns the connection once it is open; raises `ConnectionError` if it never will be."""
+        """Continues to connect, and returns the connection if it is open by now, else None.
+
+        Raises `ConnectionError` if the peer has left or its port stays blocked.
+        """
         if self._handshake is None and self._mesh.has_left(self._rank):
             raise ConnectionError("the peer has left")
         self._check_timeout()

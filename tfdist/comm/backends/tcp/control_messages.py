@@ -31,7 +31,10 @@ def receive_message(connection: socket.socket) -> Message:
 def receive_part(
     connection: socket.socket, buffer: bytearray, max_bytes: int = MAX_BYTES
 ) -> Message | None:
-    """Reads once into `buffer`; if that completes a message, removes and returns it."""
+    """Reads once into `buffer`, and returns the message if it is now complete, else None.
+
+    A complete message is removed from `buffer`.
+    """
     part = connection.recv(min(_missing_bytes(buffer, max_bytes), 2**16))
     if not part:
         raise ConnectionError("the peer has closed the connection")

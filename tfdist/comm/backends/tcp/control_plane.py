@@ -49,7 +49,7 @@ class TcpControlPlane(ControlPlane):
         return gathered
 
     def _all_gather_in_place(self, gathered: np.ndarray, offsets: np.ndarray) -> None:
-        """Fills an array of which rank r has the block from `offsets[r]` to `offsets[r + 1]`.
+        """All-gathers in place; rank r contributes `gathered[offsets[r] : offsets[r + 1]]`.
 
         This is a collective: every rank must call it. Before each round a rank has `distance`
         consecutive blocks, starting with its own, and it receives the next ones from the rank that

@@ -46,8 +46,9 @@ class ElasticMesh(SocketMesh):
     A joining worker connects to any rank, asks for what it needs, waits until it is on a list, and
     connects to all ranks on it.
 
-    An exiting process closes its connections, after "leave" if it has finished; a network partition
-    does not, and only the side with the quorum continues. An evicted rank receives "out".
+    An exiting process closes its connections, and first sends "leave" if it has finished its work.
+    A network partition closes no connections, and only the side with the quorum continues. An
+    evicted rank receives "out".
 
     Args:
         rank, addresses, timeout_s, key: See `SocketMesh`.
@@ -56,7 +57,7 @@ class ElasticMesh(SocketMesh):
 
     Attributes:
         epoch: The number of completed agreements.
-        is_broken: Whether a rank was lost since the last one.
+        is_broken: Whether a rank was lost since the last agreement.
         join_requests: The workers that have asked this rank to join.
         on_vote: Called with the sender and the message of `send_vote`, by the thread that reads it.
     """
@@ -154,7 +155,8 @@ class ElasticMesh(SocketMesh):
     def leave_group(self) -> None:
         """Announces a clean exit.
 
-        The others may finish the collectives that this rank has finished, but no later one.
+        The other ranks can still complete the collectives that this rank has finished, but no later
+        collective.
         """
         self.announce({"leave": True})
 
@@ -187,7 +189,7 @@ class ElasticMesh(SocketMesh):
     def agree(self, state: object, *, admits: bool = False) -> dict[int, object]:
         """Agrees on the ranks that continue.
 
-        All of them must call it. For the arguments see `Membership.reconfigure`.
+        All remaining ranks must call it. For the arguments see `Membership.reconfigure`.
 
         Returns:
             The `state` of each mesh rank. Joining workers come last, with None, so that the first

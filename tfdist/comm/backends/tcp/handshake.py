@@ -92,9 +92,10 @@ class ClientHandshake:
 
 
 class ServerHandshake:
-    """The server's side, one read at a time, for a `hello` of `hello_bytes` that `is_expected`.
+    """The server's side of the handshake, one read at a time.
 
-    That function may raise `RefusedError`.
+    The client's `hello` has `hello_bytes` bytes. `is_expected` tells whether to accept that
+    `hello`, and may raise `RefusedError`.
     """
 
     def __init__(
@@ -112,10 +113,9 @@ class ServerHandshake:
         self._nonce = b""
 
     def advance(self) -> bytes | None:
-        """Reads once.
+        """Reads once, and returns the client's `hello` if the client has now proved the key.
 
-        Returns `hello` when the client has proved the key, and raises `OSError` if it has failed
-        to.
+        Returns None while the handshake is incomplete, and raises `OSError` if it has failed.
         """
         first = self._hello_bytes + _NONCE_BYTES
         wanted = first

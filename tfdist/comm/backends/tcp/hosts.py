@@ -14,7 +14,8 @@ class HostCheck:
     """Admits clients by their address, in a job without a key.
 
     A name is looked up only when no known address matches, since Kubernetes publishes a pod's name
-    late and gives a restarted pod another address. That happens at most every `_LOOKUP_S`.
+    late and gives a restarted pod another address. Each name is looked up at most once in
+    `_LOOKUP_S` seconds.
     """
 
     def __init__(self) -> None:
@@ -52,7 +53,8 @@ class HostCheck:
 def is_this_machine(hosts: Iterable[str]) -> bool:
     """Returns whether all hosts are the same one, which resolves to this machine.
 
-    The address of a NAT gateway, behind which there may be several machines, is on no interface.
+    The address of a NAT gateway, which may stand for several machines, does not count: it belongs
+    to none of this machine's interfaces.
     """
     names = set(hosts)
     return len(names) == 1 and any(map(_is_own, _resolve(names.pop())))

@@ -28,8 +28,8 @@ _PAUSE_S = 0.05
 class Listener:
     """Runs all handshakes concurrently in one thread, so that no client waits for a silent one.
 
-    Beyond `MAX_PENDING` handshakes the oldest is dropped; a rank that this happens to connects
-    again.
+    With more than `MAX_PENDING` unfinished handshakes, the oldest is dropped. A rank whose
+    handshake is dropped connects again.
 
     Args:
         server: The listening socket.
@@ -37,8 +37,9 @@ class Listener:
         admit: Takes over an authenticated connection, with its hello.
 
     Attributes:
-        failure: The error, while the process is out of file descriptors.
-        lock: Whoever holds it sees every connection admitted that a client considers open.
+        failure: The error from `accept` while the process is out of file descriptors; else None.
+        lock: Held while a handshake advances. A thread that holds the lock can rely on `admit`
+            having been called for every connection that a client considers open.
     """
 
     def __init__(
@@ -138,9 +139,10 @@ class Listener:
 
 
 def bind(address: str) -> socket.socket:
-    """Listens on an address if it is loopback, and else on its port on all interfaces.
+    """Returns a socket that listens on the port of `address`.
 
-    A name may resolve to another interface elsewhere, or to a NAT gateway.
+    A loopback address is bound as given. For any other address the socket listens on all
+    interfaces, since other hosts may resolve the name to another interface, or to a NAT gateway.
     """
     host, port = split_address(address)
     try:

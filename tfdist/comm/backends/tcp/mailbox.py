@@ -9,8 +9,9 @@ from tfdist.comm.backends.tcp.mesh import SocketMesh
 class TcpMailbox:
     """A `Mailbox` on the connections that detect lost ranks; all ranks must create it.
 
-    Those are always open, so it reaches a rank that could no longer answer a handshake. It does
-    not work on an `ElasticMesh`, whose membership protocol reads them.
+    These connections are always open, so the mailbox reaches even a rank that could no longer
+    answer a handshake. The mailbox does not work on an `ElasticMesh`, whose membership protocol
+    reads the same connections.
     """
 
     def __init__(self, mesh: SocketMesh) -> None:

@@ -148,7 +148,7 @@ class SocketMesh:
     def reserve_channel(self) -> int:
         """Takes the number of the next channel without opening it.
 
-        All ranks call it, and get the same.
+        All ranks call it, and get the same number.
         """
         self._next_channel += 1
         return self._next_channel - 1

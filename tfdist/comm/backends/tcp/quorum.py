@@ -31,7 +31,7 @@ def check_quorum(reachable: Collection[int], lost: Collection[int]) -> None:
 def has_ended(address: str) -> bool:
     """Returns whether the process that listened at an address has exited.
 
-    Only a refusal by its host proves that.
+    Only a refused connection proves that the process has exited.
 
     A broken connection does not: after a network partition, living ranks reset each other's
     connections too.

@@ -5,8 +5,9 @@ task      the handshake, then its rank, the number of tasks, its IP address and 
 master    once all tasks are connected: the addresses of all ranks, and a nonce
 ```
 
-A task is a script, with one port, or a `tfdist run`, with one for each of its processes. Until the
-master answers, tasks may start and restart in any order. Its port is free again afterwards.
+A task is either a script, which has one port, or a `tfdist run`, which has one port for each of its
+processes. Until the master answers, tasks may start and restart in any order. The master's port is
+free again afterwards.
 
 Without TFDIST_KEY, the tasks derive the job's key from the nonce and the key of their handshake. So
 the content of a key file is never sent, and stays out of the ranks' environment.
@@ -168,7 +169,7 @@ class _Master:
                 self._connections.pop(rank).close()
 
     def answer(self, own_ports: list[int]) -> _Answer:
-        """Sends every task its peers, and returns those of the master."""
+        """Sends every task the addresses of all ranks, and returns the master's own answer."""
         # The next command of a fast task must not find this rendezvous.
         self._listener.close()
         own_host = self._own_host()
@@ -245,13 +246,13 @@ class _Master:
             )
 
     def _abort(self, message: str, **received: object) -> LaunchError:
-        """Sends an error to all connected tasks, and returns it."""
+        """Sends an error to all connected tasks, and returns that error for the caller to raise."""
         for connection in self._connections.values():
             _reply(connection, {"error": message, "received": received})
         return LaunchError(message, **received)
 
     def _own_host(self) -> str:
-        """Returns the address at which other hosts have reached this one, if there are any."""
+        """Returns the address at which other hosts have reached this one, or else loopback."""
         for connection in self._connections.values():
             host = _local_host(connection)
             if not is_loopback(host):

@@ -31,7 +31,7 @@ class TcpTransport(Transport):
     Args:
         mesh: Connects the ranks, all of which create a transport in the same order.
         ranks: The ranks to connect, including this one. Defaults to all.
-        interrupt: Ends its waits.
+        interrupt: Ends this transport's waits when a rank has failed.
     """
 
     def __init__(
