@@ -8,11 +8,11 @@ from typing import Literal
 from tfdist.errors import InvalidArgumentError
 
 InputCheck = Literal["auto", "every", "first", "off"]
-"""What ranks compare of the data that they read; see `HierarchicalStrategy`."""
+"""How much of the input is compared between ranks; see `HierarchicalStrategy`."""
 
 
 def check_known(name: str, value: object, known: Collection[object]) -> None:
-    """Refuses an argument that is not one of some names."""
+    """Refuses the argument called `name` unless its value is in `known`."""
     if value not in known:
         raise InvalidArgumentError(f"`{name}` must be one of {list(known)}.", **{name: value})
 

@@ -1,7 +1,8 @@
 """Typed records of the attributes that tfdist attaches to objects of TensorFlow and Keras.
 
-State is attached where it must live as long as its object, which is often not hashable. A record
-declares such attributes, and is a view of them: it stores nothing itself.
+State that must live as long as an object is stored on that object, because the object often cannot
+be a dictionary key. A record declares such attributes and gives typed access to them. The record
+itself stores nothing.
 
 Example:
     >>> class CounterInfo(Record):
@@ -39,8 +40,9 @@ class Field(Generic[_Value]):
     """An attribute that is stored on the record's object, with the prefix `tfdist_`.
 
     Args:
-        default: Its value while it is not set. Without one, reading it then raises an error.
-        factory: Creates and sets a mutable value when it is first read.
+        default: The value that is read while the attribute is not set. Without a default or a
+            factory, reading an unset attribute raises `AttributeError`.
+        factory: Creates a mutable value, which is stored when the unset attribute is first read.
     """
 
     def __init__(
@@ -85,17 +87,20 @@ class Field(Generic[_Value]):
         return hasattr(target, self._name)
 
     def get(self, target: object, default: _Value) -> _Value:
-        """Returns the attribute of an object, or a default that depends on the object."""
+        """Returns the attribute of `target`, or `default` if the attribute is not set."""
         return getattr(target, self._name, default)
 
     def get_own(self, target: object, default: _Value) -> _Value:
-        """Like `get`, but without `__getattr__`, in which a distributed variable reads itself."""
+        """Like `get`, but never calls the `__getattr__` of `target`.
+
+        The `__getattr__` of a distributed variable would read the variable's value.
+        """
         return getattr(target, "__dict__", {}).get(self._name, default)
 
     def put(self, target: object, value: _Value) -> None:
-        """Sets the attribute behind the back of Keras, which would track the value and keep it."""
+        """Sets the attribute, bypassing Keras, which would track the value and keep it."""
         vars(target)[self._name] = value
 
     def pop(self, target: object, default: _Value) -> _Value:
-        """Removes and returns the attribute of an object."""
+        """Removes and returns the attribute of `target`; returns `default` if it is not set."""
         return vars(target).pop(self._name, default)

@@ -13,7 +13,7 @@ from tfdist.errors import IncompatibleFeaturesError
 
 
 class Feature(enum.Enum):
-    """What a job may use, by the name that messages and docs give it."""
+    """A feature that a job may use. The value is the feature's name in messages and docs."""
 
     ACCUMULATION = "gradient accumulation"
     ASYNC_PIPELINE = "an asynchronous pipeline schedule"
@@ -245,7 +245,7 @@ CONFLICTS = (
 
 
 def check_compatible(*in_use: Features) -> None:
-    """Refuses the first combination of the table that is in use.
+    """Checks the features in use against `CONFLICTS`, and raises for the first conflict found.
 
     Raises:
         IncompatibleFeaturesError: If features conflict. It names them and the reason.

@@ -53,7 +53,8 @@ class CompilationError(UnsupportedError):
 class IncompatibleFeaturesError(UnsupportedError):
     """Features cannot be used together.
 
-    `received` has their names in `tfdist.compatibility.Feature`, in lower case.
+    The keys of `received` are the lower-case names of the conflicting members of
+    `tfdist.compatibility.Feature`.
     """
 
 

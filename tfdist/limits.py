@@ -9,7 +9,7 @@ _EXCERPT_CHARACTERS = 200
 
 
 def check_limit(source: str, count: int, limit: int, unit: str) -> None:
-    """Refuses an input that has more than `limit` of something.
+    """Refuses an input whose `count` of some `unit`, such as "words", is above `limit`.
 
     Example:
         >>> check_limit("The host file", 3, 1000, "words")

@@ -39,7 +39,7 @@ _SMALL_BYTES = 2**20
 def set_global_policy(policy: str) -> None:
     """Sets the dtype policy of the layers that are created from now on.
 
-    Under a mixed policy, they compute in half precision and keep float32 weights.
+    Under a mixed policy, layers compute in half precision and keep float32 weights.
 
     With "mixed_float16", `compile` wraps the optimizer in a `LossScaleOptimizer`. "mixed_bfloat16"
     has the range of float32 and needs no loss scaling.
@@ -77,12 +77,17 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
     else:             no step; S = max(S / 2, min_scale)
     ```
 
-    All replicas of all ranks skip a step together. Keras 3 checks only the first replica's
-    gradients, so an infinity on another replica reaches the weights. If the inner optimizer does
-    not all-reduce every batch (`DGC`, accumulation), the replicas all-reduce a flag that says
-    whether their gradients are finite, and a skipped step leaves no trace in its state. With
-    `BoundedStaleness`, a gradient that was computed before S was last halved does not halve it
-    again; with accumulation too, G is that of a whole update, which counts as one step.
+    S is the loss scale. All replicas of all ranks skip a step together, whereas Keras 3's own class
+    checks only the first replica's gradients and lets an infinity on another replica reach the
+    weights.
+
+    Some inner optimizers do not all-reduce every batch (`DGC`, accumulation). The replicas then
+    all-reduce a flag that says whether their gradients are finite, and a skipped step leaves the
+    inner optimizer's state unchanged.
+
+    With `BoundedStaleness`, a gradient that was computed before S was last halved does not halve S
+    again. If `BoundedStaleness` is combined with accumulation, G covers all batches of an update,
+    and these batches count as one step.
 
     Args:
         inner_optimizer: Any Keras optimizer.
@@ -304,7 +309,11 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
         self._update_scale(shrink)
 
     def _update_scale(self, update: Callable[[tf.Variable, tf.Variable], None]) -> None:
-        """Updates the scale and its step count, on GPUs without a copy between them."""
+        """Calls `update(scale, count)` on the loss scale and on its step count.
+
+        In a step that is compiled for GPUs, each device updates its own copies of the two
+        variables, so that no value is sent between devices.
+        """
         if not is_compiled_for_gpus():
             update(self.scale_variable, self.good_steps)
             return
@@ -327,7 +336,10 @@ class LossScaleOptimizer(BaseLossScaleOptimizer):
 def _are_finite_on_devices(
     distribution: tf.distribute.Strategy, gradients: list[Gradient]
 ) -> list[tf.Tensor]:
-    """Checks each local replica's copy of the reduced gradients, which are equal bit for bit."""
+    """Returns, for each local replica, whether its copy of the reduced gradients is finite.
+
+    The copies are equal bit for bit, so all replicas get the same answer.
+    """
     decisions = []
     for replica, device in enumerate(distribution.extended.worker_devices):
         with tf.device(device):
@@ -337,9 +349,10 @@ def _are_finite_on_devices(
 
 
 def _with_small_joined(gradients: list[Gradient]) -> list[Gradient]:
-    """Joins the small gradients, each of which would take a kernel to check.
+    """Returns the gradients with the small ones joined into one tensor, to be checked at once.
 
-    The GPU is idle while the host launches these, after the last all-reduce.
+    Checking each small gradient would take a kernel of its own, and the GPU would be idle while the
+    host launches these kernels after the last all-reduce.
     """
     small: list[tf.Tensor] = []
     others: list[Gradient] = []

@@ -24,7 +24,10 @@ COMPRESSORS: dict[str, Callable[[], Compressor]] = {
 
 
 def compression_of(compression: str | PowerSGD | None) -> str | PowerSGD:
-    """Validates the `compression` argument: a name in `COMPRESSORS`, or a `PowerSGD`."""
+    """Validates the `compression` argument, and returns a name in `COMPRESSORS` or a `PowerSGD`.
+
+    None becomes "none", and "powersgd" becomes a `PowerSGD` with the default settings.
+    """
     if isinstance(compression, PowerSGD):
         return compression
     compression = compression or "none"

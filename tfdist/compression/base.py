@@ -14,14 +14,14 @@ class Compressor(abc.ABC):
     y    = decode(wire, n)        y approximates x; each row is encoded independently
     ```
 
-    To add one, subclass this in a new file, and register it in `COMPRESSORS` of
-    `tfdist/compression/__init__.py`.
+    To add a compressor, subclass this class in a new file, and register the subclass in
+    `COMPRESSORS` of `tfdist/compression/__init__.py`.
 
     Attributes:
-        name: Its value of `compression=`, such as "fp16".
-        divide_first: Whether values are divided by the number of ranks before encoding, and the sum
-            is multiplied afterwards, so that the sum cannot overflow the wire's dtype where the
-            mean does not.
+        name: The value of `compression=` that selects this compressor, such as "fp16".
+        divide_first: Whether values are divided by the number of ranks before encoding, and their
+            sum is multiplied by that number afterwards. What is sent is then a mean, which can fit
+            the encoded dtype when the sum would overflow it.
         keeps_error: Whether to use error feedback: each rank adds its compression error to what it
             sends next.
     """

@@ -12,9 +12,10 @@ class CastCompressor(Compressor):
     g_r / p  --cast-->  wire  --cast-->  sum over ranks in float32  --cast-->  wire  --cast-->  * p
     ```
 
-    With "fp16", a magnitude above 65504 times the ranks becomes infinite, and one below 6e-8 times
-    the ranks zero: scale the loss. "bf16" has the range of float32 and 8 bits of precision. NaN and
-    infinity are kept. "none" is the identity.
+    g_r is the gradient of rank r, and p is the number of ranks. With "fp16", a magnitude above
+    65504 * p becomes infinite and a magnitude below 6e-8 * p becomes zero, so use loss scaling.
+    "bf16" has the range of float32 and 8 bits of precision. NaN and infinity are kept. "none"
+    changes nothing.
 
     Example:
         >>> compressor = CastCompressor("bf16", tf.bfloat16)

@@ -12,7 +12,7 @@ _NAN = -128
 
 
 class Int8Compressor(Compressor):
-    """Quantizes each element to one of 253 equally spaced levels between the row's extremes.
+    """Quantizes each element to one of 253 equally spaced levels from -max |x| to max |x|.
 
     ```
     scale = max |x| / 126    over the finite elements of a row, one rank's shard of a bucket

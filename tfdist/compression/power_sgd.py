@@ -11,7 +11,8 @@ from tfdist.arguments import check_number
 class PowerSGD:
     """Low-rank gradient compression with error feedback.
 
-    It sends each matrix's product with a few directions.
+    Instead of a gradient matrix, ranks send its products with r direction vectors. Below, M' is the
+    transpose of M.
 
     ```
     each rank   M = g + e                       g: its gradient (n x m)       e: its residual
@@ -23,8 +24,9 @@ class PowerSGD:
     each rank   e = M - P P' M
     ```
 
-    Two all-reduces of r (n + m) values in total replace one of n m. Vectors and small matrices are
-    sent whole with the first. A convolution kernel is a matrix with a column for each filter.
+    Two all-reduces, of r (n + m) values in total, replace one all-reduce of n m values. Vectors and
+    small matrices are sent uncompressed, in the first all-reduce. A convolution kernel is treated
+    as a matrix with a column for each filter.
 
     Args:
         rank: r, 1 or more. Defaults to 2.
@@ -33,8 +35,8 @@ class PowerSGD:
             to `True`.
         error_feedback: Whether the residual e is added to the next gradient, instead of dropped.
             Defaults to `True`.
-        min_ratio: How many times smaller a matrix must become to be compressed, 1 or more. Defaults
-            to 2.
+        min_ratio: A matrix is compressed only if that makes it at least this many times smaller; 1
+            or more. Defaults to 2.
 
     Raises:
         InvalidArgumentError: If a number is outside its range.
@@ -65,7 +67,7 @@ class PowerSGD:
         check_number("min_ratio", self.min_ratio, lambda ratio: ratio >= 1, "a number of 1 or more")
 
     def matrix_shape(self, shape: Sequence[int]) -> tuple[int, int] | None:
-        """Returns the matrix shape in which a gradient is compressed; None if it is not.
+        """Returns the matrix shape in which a gradient is compressed; None if it is sent whole.
 
         Example:
             >>> PowerSGD(rank=2).matrix_shape([3, 3, 64, 128]), PowerSGD(rank=2).matrix_shape([128])

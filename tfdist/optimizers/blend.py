@@ -34,15 +34,15 @@ class Blend(Wrapper):
     a: second_share    A, B: the weights after a step of the first and the second optimizer
     ```
 
-    Both receive every gradient, so B's moments are warm when its share rises; each step costs both
-    updates. With `a = 0` the result is bitwise that of A, with `a = 1` that of B.
-    `tfdist.callbacks.OptimizerHandover` raises `a` over an interval.
+    Both optimizers receive every gradient, so B's moment estimates are up to date when its share
+    rises. Each step costs both updates. With `a = 0` the result is bitwise that of A, and with
+    `a = 1` that of B. `tfdist.callbacks.OptimizerHandover` raises `a` over an interval.
 
     Args:
         first: A, any Keras optimizer whose learning rate is a number. Its rate is the learning rate
             of the blend.
-        second: B, likewise. Its rate keeps its ratio to that of A, so that learning rate callbacks
-            affect both.
+        second: B, also with a number as its learning rate. The ratio of B's rate to A's rate stays
+            as it was at the start, so that learning rate callbacks affect both optimizers.
         name: The optimizer's name. Defaults to `"Blend"`.
 
     Attributes:

@@ -61,9 +61,10 @@ class DGC(LayerAdaptation, LocalOptimizer):
     larger than the gradient, so `v` is all-reduced densely. Use it on slow networks; a single
     process sends nothing, but computes the same rule.
 
-    That rule, the paper's, loses accuracy in short runs: masking discards what `u` would have added
-    in later steps, and an element that waits meets a lower learning rate. The default,
-    `flush_momentum=True`, avoids both with the same traffic:
+    The rule above is the paper's, and it loses accuracy in short runs for two reasons. Masking
+    discards what `u` would have added in later steps, and a delayed element is applied with a
+    later, lower learning rate. The default, `flush_momentum=True`, avoids both with the same
+    traffic:
 
     ```
     u = m * u + g;   v = v + gamma * u
@@ -71,10 +72,11 @@ class DGC(LayerAdaptation, LocalOptimizer):
     w = w - sum over ranks of what was sent
     ```
 
-    With a `trust_coefficient`, each rank multiplies `g` by `gamma` and the trust ratio of `LARS`,
-    which all ranks share. The norm of the summed gradient is exact in one process and for whatever
-    is all-reduced densely, so with `sparsity=0` this is `LARS`. Otherwise it is estimated from a
-    count sketch of 127 values per variable. Weight decay is never delayed.
+    With a `trust_coefficient`, each rank multiplies `g` by `gamma` and by the trust ratio of
+    `LARS`, which is equal on all ranks. That ratio needs the norm of the summed gradient. The norm
+    is exact in one process and for variables that are all-reduced densely, so `sparsity=0` gives
+    `LARS`. For other variables the norm is estimated from a count sketch: 127 sums of elements with
+    random signs. Weight decay is never delayed.
 
     Args:
         learning_rate: gamma; a float, or a `LearningRateSchedule`.
@@ -83,8 +85,8 @@ class DGC(LayerAdaptation, LocalOptimizer):
         sparsity: s, in [0, 1): the fraction of elements that is not sent. Defaults to 0.999.
         rampup: The increasing sparsities of the warm-up. Defaults to those of
             `(0.75, 0.9375, 0.984375, 0.996)` that are below `sparsity`.
-        rampup_steps: The number of steps at each of them; the paper uses one epoch. Defaults to
-            500.
+        rampup_steps: The number of steps at each sparsity of `rampup`; the paper uses one epoch.
+            Defaults to 500.
         clipnorm: c, for each variable; pass the value that you would use without DGC. Defaults to
             `None`.
         global_clipnorm: c, for all variables together. Defaults to `None`.
@@ -120,11 +122,11 @@ class DGC(LayerAdaptation, LocalOptimizer):
 
     Reference:
         Lin et al. 2017, arXiv 1712.01887, sections 3.1 to 3.3 and algorithm 1. As in the authors'
-        code, the threshold is estimated from a sample, and if more than 1.3 times the target passes
-        it, only the largest elements are sent. If fewer pass, the threshold is not adjusted: the
-        others are sent later. `gamma` is applied after the sum, so a change of it takes effect at
-        once, unlike in Keras's SGD with momentum. `flush_momentum` and `trust_coefficient` are not
-        from the paper.
+        code, the threshold is estimated from a sample. If more than 1.3 times the target number of
+        elements pass the threshold, only the largest are sent. If fewer than the target pass, the
+        threshold is not adjusted, and the remaining elements are sent later. In the paper's rule
+        `gamma` is applied after the sum, so a new rate takes effect at once, unlike in Keras's SGD
+        with momentum. `flush_momentum` and `trust_coefficient` are not from the paper.
     """
 
     def __init__(
@@ -236,13 +238,13 @@ class DGC(LayerAdaptation, LocalOptimizer):
             set_placement([self.slot("velocity", v) for v in sparse], PARTIAL)
 
     def stop_flushing(self) -> None:
-        """Changes to the paper's rule, before state of that rule is loaded."""
+        """Turns `flush_momentum` off; call it before loading the state of a run without it."""
         if hasattr(self, "flushes_momentum") and not self.remove_number("flushes_momentum"):
             raise _other_rule()
         self.flush_momentum = self.flushes_by_default = False
 
     def velocities(self) -> list[tf.Variable]:
-        """Returns the velocities that contain past learning rates, as with LARS.
+        """Returns the velocities that contain past learning rates; empty without LARS.
 
         Callbacks rescale them when the rate changes.
         """

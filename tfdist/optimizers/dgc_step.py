@@ -18,7 +18,10 @@ _DRAINED = 0.01  # the largest fraction of a leftover residual that is sent besi
 
 
 class Layer(NamedTuple):
-    """A variable, this rank's gradient of it, and what LARS does with them."""
+    """A variable and this rank's gradient of it, with the variable's settings for LARS.
+
+    `is_adapted` says whether the variable gets a trust ratio, and `decay` is its weight decay.
+    """
 
     variable: tf.Variable
     gradient: tf.Tensor
@@ -29,7 +32,8 @@ class Layer(NamedTuple):
 class MomentumStep:
     """A DGC step with momentum SGD's rule, whose velocities hold plain gradients.
 
-    Residuals do too, unless momentum is flushed: then they include the learning rate.
+    The residuals (what a rank has not sent yet) hold plain gradients too. With `flush_momentum`,
+    however, the residuals are already multiplied by the learning rate.
     """
 
     def __init__(
@@ -106,7 +110,10 @@ class MomentumStep:
     def _by_stage(
         self, send_dense: Callable[[], None], send_sparse: Callable[[tf.Tensor], None]
     ) -> None:
-        """Calls one of two functions, the second with the density that the warm-up has reached."""
+        """Calls `send_dense()` or `send_sparse(density)`, depending on the stage of the warm-up.
+
+        The density is the fraction of elements that a rank sends in this stage.
+        """
         dgc = self._dgc
         stages = [*dgc.rampup, dgc.sparsity]
         # The values and indices of all ranks would be larger than the dense gradient.
@@ -190,9 +197,9 @@ class MomentumStep:
 class LarsStep(MomentumStep):
     """A DGC step whose velocities include the learning rate and trust ratio, as in `LARS`.
 
-    What all ranks know, the weight decay and gradients that are all-reduced densely, goes into a
-    velocity that is equal on all of them. Only gradients that are sent sparsely pass through a
-    rank's own velocity and residual.
+    Each variable has a shared velocity, which is equal on all ranks. It receives the terms that
+    every rank knows: the weight decay, and gradients that are all-reduced densely. Only gradients
+    that are sent sparsely pass through a rank's own velocity and residual.
     """
 
     def run(self, dense: list[Layer], sparse: list[Layer]) -> None:
@@ -226,9 +233,10 @@ class LarsStep(MomentumStep):
     def _reduce(
         self, dense: list[Layer], sparse: list[Layer]
     ) -> tuple[list[tf.Tensor], list[tf.Tensor]]:
-        """Returns the sums over ranks of the dense gradients and of the sparse ones' sketches.
+        """Returns two lists of sums over ranks: of `dense` gradients, and of `sparse` sketches.
 
-        A summed sketch has about the norm of the summed gradient.
+        A sketch (see `count_sketch`) is a short vector, and the sum of the sketches has about the
+        norm of the summed gradient. With one rank, the gradients are returned in place of sketches.
         """
         runner = self._runner
         gradients = [layer.gradient for layer in dense]

@@ -107,7 +107,10 @@ class GlobalClip(Wrapper):
 def clip(
     gradients: list[Gradient], clipnorm: float | None, global_clipnorm: float | None
 ) -> list[Gradient]:
-    """Clips gradients by their own or their global norm; does nothing if both limits are None."""
+    """Clips each gradient to `clipnorm`, or all gradients together to `global_clipnorm`.
+
+    If both limits are None, the gradients are returned unchanged.
+    """
     if clipnorm is not None:
         return [tf.clip_by_norm(gradient, clipnorm) for gradient in gradients]
     if global_clipnorm is None:

@@ -26,11 +26,11 @@ class GradientAccumulation(Wrapper):
                            a = 0
     ```
 
-    Batches left over at the end of an epoch count towards the next one; a partial batch counts as
-    one. NaN or infinity stays for at most its n batches, and inside a `LossScaleOptimizer` it is
-    not added at all. A model that is saved between two updates holds the gradients accumulated on
-    the first device of the rank that writes it. An elastic job all-reduces every batch, so that no
-    gradient is lost with a rank.
+    Batches left over at the end of an epoch count towards the first update of the next epoch. A
+    partial batch counts as much as a full one. A NaN or infinity stays in `a` only until the next
+    update, and inside a `LossScaleOptimizer` it is not added at all. A model that is saved between
+    two updates holds the gradients accumulated on the first device of the rank that writes the
+    file. An elastic job all-reduces every batch, so that no gradient is lost when a rank fails.
 
     Args:
         optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not

@@ -57,21 +57,23 @@ class KFAC(Wrapper):
     kappa: kl_clip    gamma: learning_rate
     ```
 
-    It preconditions Dense, Conv2D and Embedding layers, the last with a diagonal A; other gradients
-    pass through unchanged. The loss must be a mean over the samples of a batch, as Keras's losses
-    are. Under a strategy, the factors are those of the global batch.
+    It preconditions the gradients of Dense, Conv2D and Embedding layers; for an Embedding, A is
+    diagonal. Other gradients pass through unchanged. The loss must be a mean over the samples of a
+    batch, as Keras's losses are. Under a strategy, the factors A and G are those of the global
+    batch.
 
     Args:
         learning_rate: gamma of momentum SGD. Defaults to 0.1; omit it with `inner`.
         momentum: The momentum of SGD. Defaults to 0.9; omit it with `inner`.
-        damping: lambda, above 0, or a `LearningRateSchedule`. The larger, the closer to `inner`'s
-            own update. Defaults to 0.03.
+        damping: Sets how much is added to the diagonals of A and G before they are inverted; above
+            0, or a `LearningRateSchedule`. The larger it is, the closer the update's direction is
+            to that of `inner` alone. Defaults to 0.03.
         factor_decay: rho, in [0, 1). Defaults to 0.95.
         factor_update_steps: 1 or more. Defaults to 10.
         inverse_update_steps: 1 or more. Defaults to 100.
-        kl_clip: kappa, above 0, or a `LearningRateSchedule`; None for no bound. While it bounds the
-            updates, the learning rate has no effect. The stages of an asynchronous pipeline get
-            equal parts of it. Defaults to 0.001.
+        kl_clip: kappa, above 0, or a `LearningRateSchedule`; None for no bound. While the bound is
+            active (nu < 1), the learning rate has no effect. The stages of an asynchronous pipeline
+            get equal parts of kappa. Defaults to 0.001.
         inner: The optimizer that applies the update. Defaults to `None`: SGD with `learning_rate`
             and `momentum`.
         name: The optimizer's name. Defaults to `"KFAC"`.

@@ -113,7 +113,8 @@ class LARS(LayerAdaptation, Optimizer):
     def velocities(self) -> list[tf.Variable]:
         """Returns the velocity of each variable.
 
-        It contains past learning rates, so callbacks apply momentum correction to it.
+        A velocity contains past learning rates, so callbacks rescale it when the rate changes
+        (momentum correction).
         """
         return self.slots("velocity")
 

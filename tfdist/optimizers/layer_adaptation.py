@@ -64,7 +64,7 @@ class LayerAdaptation:
         }
 
     def _rule(self, path: str) -> tuple[bool, float]:
-        """Returns whether a variable has a trust ratio, and its weight decay."""
+        """Returns a pair: whether the variable gets a trust ratio, and its weight decay."""
         patterns = self.exclude_from_layer_adaptation
         if patterns is None:
             patterns = _DEFAULT_EXCLUDED
@@ -80,7 +80,11 @@ class LayerAdaptation:
         return is_adapted, self._decay * multiplier
 
     def _trust_ratio(self, weights: tf.Variable, gradient: tf.Tensor, decay: float) -> tf.Tensor:
-        """Computes lambda in the dtype of the weights; only the norm of `gradient` counts."""
+        """Computes the trust ratio, by which LARS multiplies a variable's learning rate.
+
+        The result has the dtype of `weights`. Only the norm of `gradient` is used, so any tensor
+        with that norm will do.
+        """
         return tf.cast(self._ratio_of_norms(_norm(weights), _norm(gradient), decay), weights.dtype)
 
     def _ratio_of_norms(self, w_norm: tf.Tensor, g_norm: tf.Tensor, decay: float) -> tf.Tensor:

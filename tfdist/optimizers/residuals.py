@@ -20,12 +20,16 @@ class Residual(NamedTuple):
 
     values: tf.Variable
     velocity: tf.Variable | None
-    """Is set to 0 where values are sent; None without momentum masking."""
+    """The velocity, which is set to 0 at the sent elements (momentum masking); None to keep it."""
     flushed: tf.Tensor | float | None
-    """The multiple of the velocity that is sent with a value; None if it is discarded."""
+    """Each sent value includes its velocity times this factor; None if no velocity is sent."""
 
     def take(self, indices: tf.Tensor, is_sent: tf.Tensor, wire: tf.DType) -> tf.Tensor:
-        """Removes elements and returns them in the wire dtype, with 0 where `is_sent` is false."""
+        """Removes the elements at `indices` from the residual, and returns them in dtype `wire`.
+
+        Where `is_sent` is false, the element stays in the residual and the result is 0. The error
+        of rounding to `wire` also stays in the residual.
+        """
         exact = kept = tf.gather(self.values, indices)
         zeros = tf.zeros_like(kept)
         if self.velocity is not None:

@@ -26,8 +26,9 @@ def select(
                 if these are more than 1.3 * density * n, the density * n largest of them
     ```
 
-    Zeros are never selected; NaN always is, up to the limit. `sparsity` is one minus the lowest
-    density that will be requested; `offset` changes in every step, and moves the sample.
+    x is `residual`, and n is its length. Zeros are never selected. A NaN always counts as reaching
+    the threshold. `sparsity` is one minus the lowest density that will be requested, and sets the
+    size of the sample. `offset` changes in every step, and moves the sample.
 
     Example:
         >>> residual = tf.constant([0.0, -3.0, 1.0, 2.0])
@@ -58,8 +59,8 @@ def select_padded(
 
     A GPU then need not report shapes to the host.
 
-    Returns the int64 indices of as many of the largest elements as could be selected, and whether
-    each of them is.
+    Returns the int64 indices of the largest elements, as many as `select` could return at most, and
+    a boolean mask that says which of these elements are selected.
     """
     length = int(residual.shape[0])
     count, stride = sample_of(length, sparsity)
@@ -190,8 +191,8 @@ def _threshold(
 def sample_of(length: int, sparsity: float) -> tuple[int, int]:
     """Returns the size and stride of the sample from which the threshold is estimated.
 
-    It is 1% of the elements, but large enough that 40 of them are selected, which meets the target
-    density to about a sixth.
+    The sample has 1% of the elements, or more if needed for 40 sampled elements to reach the
+    threshold. With 40, the fraction that is selected is within about a sixth of the target.
 
     Example:
         >>> sample_of(10**6, 0.999), sample_of(10**6, 0.75), sample_of(1000, 0.999)

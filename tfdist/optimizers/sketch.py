@@ -11,10 +11,12 @@ _BUCKETS = 127  # a prime, so that a column of a matrix spreads over the buckets
 def count_sketch(x: tf.Tensor) -> tf.Tensor:
     """Computes 127 sums of the elements of `x`, with random signs.
 
-    It is linear, and its norm is that of `x` with a standard error of 6 to 12 %.
+    The result is linear in `x`, so the sketch of a sum is the sum of the sketches. Its norm
+    estimates the norm of `x`, with a standard error of 6 to 12 %.
 
-    A sign is the product of two from small tables, so none is stored or drawn for each element. Any
-    two are still independent, which makes the squared norm unbiased.
+    Each element's sign is the product of two signs from small tables, so no sign is stored or drawn
+    per element. The signs of any two elements are still independent, which makes the squared norm
+    unbiased.
     """
     length = x.shape.num_elements()
     side = math.ceil(math.sqrt(length / _BUCKETS))

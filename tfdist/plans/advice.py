@@ -31,8 +31,10 @@ DGC = "optimizer=tfdist.optimizers.DGC(flush_momentum=True)"
 Shapes = tuple[tuple[int, ...], ...]
 
 CHANGES = ("nothing", "gradients", "weights")
-"""What a setting may alter, mildest first: gradients are rounded or delayed; weights differ from
-single-process training.
+"""What a setting may alter, mildest first.
+
+"gradients" means that gradients are rounded or delayed. "weights" means that the weights differ
+from those of single-process training.
 """
 
 SYNC_POLICIES: dict[str, tuple[dict[str, int], int]] = {
@@ -40,9 +42,7 @@ SYNC_POLICIES: dict[str, tuple[dict[str, int], int]] = {
     "sync=tfdist.sync.BoundedStaleness(3)": ({"staleness": 3}, 3),
     "sync=tfdist.sync.DiLoCo(50)": ({"every_steps": 50}, 2),
 }
-"""Sync policies: their arguments for `mean_step_s`, and how many copies of the weights each
-stores.
-"""
+"""For each sync policy: its arguments for `mean_step_s`, and the weight copies that it stores."""
 
 
 class Job(NamedTuple):
@@ -110,7 +110,8 @@ def predict_settings(
     sync policy     an all-reduce of all weights every H steps, without overlap
     ```
 
-    Single options come first, then sharding and sync policies with each codec that they accept.
+    The default is first in the list, followed by the settings that change one option. Last come
+    sharding and the sync policies, combined with each compressor that they accept.
 
     Example:
         >>> wire = Network(inside=Link(1e-5, 1e10), across=Link(1e-4, 1e7), add_bytes_per_s=1e10)
@@ -155,10 +156,11 @@ def predict_settings(
 
 
 def advise(settings: Sequence[Setting], memory_bytes: float | None = None) -> Setting | None:
-    """Recommends the mildest setting within 10 % of the fastest; None if none fits into memory.
+    """Recommends a setting; returns None if no setting fits into memory.
 
-    Among equally mild ones it takes the first within 2 % of their fastest. `memory_bytes` is per
-    host; None is unlimited.
+    Of the settings within 10 % of the fastest, it keeps those that alter training least (see
+    `CHANGES`). Of these, it takes the first that is within 2 % of the fastest one kept.
+    `memory_bytes` is per host; None is unlimited.
     """
     fitting = [
         setting
@@ -230,7 +232,10 @@ def _replicated(
 def _sharded(
     job: Job, suffix: str, exchange: _Exchange, plain: _Exchange, *, all_reduces: bool = False
 ) -> Iterator[Setting]:
-    """Predicts `shard_optimizer`; gradients are reduce-scattered unless the codec `all_reduces`."""
+    """Predicts `shard_optimizer=True`; yields nothing with one rank or without optimizer state.
+
+    Gradients are reduce-scattered, or all-reduced if `all_reduces` is set, as for PowerSGD.
+    """
     if all_reduces:
         share = 1.0
         work_s = exchange.work_s + plain.work_s / 2
@@ -293,8 +298,8 @@ def _setting(
 ) -> Setting:
     """Builds a setting with its memory and the likely range of its step time.
 
-    `step_s` takes a factor for all overheads. `state` counts the arrays besides weights, gradients
-    and residuals.
+    `step_s(factor)` returns the step time with all overheads multiplied by `factor`. `state` is the
+    number of weight-sized arrays that a rank stores besides weights, gradients and residuals.
     """
     memory_bytes = (2 + state + exchange.codec.residuals) * job.weight_bytes * job.ranks_per_host
     return Setting(
@@ -311,7 +316,8 @@ def _setting(
 def _overlapped_s(job: Job, exchange: _Exchange, last_share: float | None, factor: float) -> float:
     """Predicts the time of a step whose backward pass overlaps with the transfer.
 
-    The `last_share` of the transfer, by default the last bucket, cannot overlap.
+    `last_share` is the fraction of the transfer that cannot overlap; by default, that of the last
+    bucket. `factor` multiplies all overheads.
     """
     last_share = last_share or sum(job.bucket_bytes[-1:]) / max(1, job.weight_bytes)
     mean_s = functools.partial(

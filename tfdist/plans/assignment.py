@@ -4,7 +4,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 
 def assign_to_ranks(costs: Sequence[float], ranks: int) -> list[int]:
-    """Assigns each item to a rank; the highest load is at most 4/3 - 1/(3 ranks) times the optimum.
+    """Returns a rank for each item, so that the ranks' total costs are balanced.
+
+    The highest total is at most 4/3 - 1 / (3 * ranks) times the optimum.
 
     ```
     costs [8, 7, 6, 5, 4]    largest first, each to the least loaded rank:    rank 0  8 + 5 + 4
@@ -31,8 +33,9 @@ def assign_holders(
 ) -> list[list[int]]:
     """Assigns each item to two of the ranks in `hosts`, on different hosts if there are several.
 
-    An item stays with its present `holders` unless they have more than their share, so that little
-    is sent when ranks change.
+    `hosts` maps each rank to its host, and `holders[i]` are the ranks that hold item i now. An item
+    stays with such a rank unless the rank would exceed its fair share of the total size. So little
+    is sent when ranks join or leave.
 
     Example:
         >>> assign_holders([5, 5], [{0, 1}, {1}], hosts={0: "a", 1: "a", 2: "b", 3: "b"})

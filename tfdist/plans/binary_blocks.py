@@ -33,12 +33,13 @@ def binary_blocks(size: int, length: int) -> Plan:
     p = 4: one block, which is `halving_doubling`
     ```
 
-    A block sends to the next larger one once it has the sums of all smaller ones, so the larger
-    block never waits.
+    `0 -CD> 1` means that rank 0 sends shards C and D to rank 1. A block sends to the next larger
+    block once it has the sums of all smaller blocks, so the larger block never waits.
 
-    Cost, with q the largest block: `2 lg q` rounds, and 2 more if there are several blocks;
-    `2(p - 1) * length` elements over all ranks, like a ring. The fold of `halving_doubling` sends
-    up to `length` more from a rank, but each rank a single message more.
+    Cost, with q the size of the largest block: `2 log2 q` rounds, and 2 more if there are several
+    blocks. All ranks together send `2(p - 1) * length` elements, as in a ring. By comparison,
+    `halving_doubling` handles such a p by merging pairs of ranks: a rank then sends up to `length`
+    more elements, but in a single extra message.
 
     Example:
         >>> blocks(600)

@@ -20,9 +20,10 @@ _CUT_BYTES = 256  # a slice that starts at a multiple of this is no copy
 def plan_gradients(
     sizes_bytes: Sequence[int], dtypes: Sequence[str], fusion_bytes: int = DEFAULT_FUSION_BYTES
 ) -> list[list[int]]:
-    """Plans a step's buckets: small ones at both ends, at most an eighth of all bytes in each.
+    """Groups a step's gradients, given in layer order, into buckets of their indices.
 
-    A backward pass produces gradients in reverse layer order.
+    The buckets are in reverse layer order, in which a backward pass produces gradients. The first
+    and last buckets are kept small, and `full_bytes` gives the capacity of the others.
 
     Example:
         >>> plan_gradients([2**20] * 4, ["float32"] * 4)
@@ -39,10 +40,11 @@ def plan_large_buckets(
     fusion_bytes: int = DEFAULT_FUSION_BYTES,
     max_bytes: int = MAX_MESSAGE_BYTES,
 ) -> list[list[int]]:
-    """Plans a bucket for each part of a backward pass, if `fusion_bytes` is the default.
+    """Plans a few large buckets: one for each part into which `plan_cuts` cuts a backward pass.
 
-    This is for the segments of a step on GPUs, where the host waits for each message. A part
-    with more than `max_bytes` gets several buckets.
+    This is for steps that are compiled for GPUs, where the host waits for each message. A part with
+    more than `max_bytes` gets several buckets. If `fusion_bytes` is not the default, the result is
+    that of `plan_gradients`.
 
     Example:
         >>> plan_large_buckets([2**24] * 5, ["float32"] * 5)
@@ -62,10 +64,10 @@ def plan_large_buckets(
 
 
 def full_bytes(total_bytes: int, fusion_bytes: int) -> int:
-    """Returns the bucket capacity.
+    """Returns the bucket capacity: an eighth of the total, or 1 MiB if that is more.
 
-    The last bucket cannot overlap with the backward pass, so it should be a small part of the
-    total.
+    The capacity never exceeds `fusion_bytes`. The last bucket cannot overlap with the backward
+    pass, so it should be a small part of the total.
     """
     return min(fusion_bytes, max(_SMALL_BYTES, total_bytes // _LEAST_BUCKETS))
 
@@ -121,14 +123,18 @@ def plan_buckets(
 
 
 def sendable_bytes() -> int:
-    """Returns the size of almost 2^31 floats, which leaves room for alignment."""
+    """Returns the most bytes that one message can have: almost 2^31 floats.
+
+    The margin below 2^31 leaves room for alignment.
+    """
     return int(1.999 * MAX_MESSAGE_BYTES)
 
 
 def message_spans(count: int, item_bytes: int) -> list[range]:
     """Divides items of one size into runs that fit in a message each.
 
-    Items that can be sent together stay together, since stored residuals have that layout.
+    If all items fit in one message, they form one run, even above `MAX_MESSAGE_BYTES`. The
+    compression residuals in checkpoints have that layout.
 
     Example:
         >>> message_spans(5, 2**31)
@@ -151,9 +157,10 @@ def plan_owner_buckets(
     buckets      [[3, 1], [2, 0]]     [3, 2] would send 16 bytes of padding
     ```
 
-    The shortest shard takes its owner's last remaining tensor, which the backward pass produces
-    first. A bucket is full once it has `fusion_bytes` and at most 5 % of padding. So it may be
-    large: see `cut_owner_bucket`.
+    A shard is the tensors in a bucket that one rank owns. A bucket is filled by repeatedly
+    extending its shortest shard with that owner's last remaining tensor, which the backward pass
+    produces first. A bucket is full once it has `fusion_bytes` and at most 5 % of padding. So a
+    bucket may be large: see `cut_owner_bucket`.
     """
     buckets = []
     for dtype in dict.fromkeys(reversed(dtypes)):
@@ -171,10 +178,10 @@ def cut_owner_bucket(
 ) -> list[list[tuple[int, range]]]:
     """Cuts a bucket into messages with about `shard_bytes` at most for each owner.
 
-    Each lists tensors and spans of their bytes.
+    Each message is a list of pairs: a tensor's index, and a range of that tensor's bytes.
 
-    All shards are cut at the same offsets, also inside a tensor, which bounds memory and adds no
-    padding but for alignment.
+    The shards of all owners are cut at the same offsets, even in the middle of a tensor. That
+    bounds the memory, and adds no padding except for alignment.
 
     Example:
         >>> cut_owner_bucket([2, 1, 0], [512, 1024, 512], [0, 1, 0], 512)

@@ -1,4 +1,7 @@
-"""The alpha-beta-gamma cost model of collective schedules."""
+"""The alpha-beta-gamma cost model of collective schedules.
+
+The model predicts a time from latency (alpha), bandwidth (beta) and the speed of adding (gamma).
+"""
 
 from __future__ import annotations
 
@@ -82,10 +85,13 @@ class Profile:
         a plan:   the sum over its rounds
         ```
 
+        n_in, n_out and n_add are the bytes of `inside`, `across` and `added`. beta_in and beta_out
+        are the bandwidths inside and across hosts, and gamma is `add_bytes_per_s`.
+
         Reference:
-            Thakur, Rabenseifner and Gropp 2005, section 3: alpha, beta and gamma. Here each level
-            has its alpha and beta, ranks of a host share its link, and all but the last chunk of an
-            addition is hidden.
+            Thakur, Rabenseifner and Gropp 2005, section 3. Here the links inside and between hosts
+            each have their own latency and bandwidth, and the ranks of a host share its link to
+            other hosts. Adding overlaps with receiving, except for the last chunk.
         """
         latency_s = np.where(
             self.across > 0,
@@ -102,9 +108,10 @@ class Profile:
 
 
 def profile(plan: Plan, hosts: Sequence[Sequence[int]]) -> Profile:
-    """Profiles a plan.
+    """Returns the load of the busiest rank or host in each round of a plan.
 
-    It needs at least as many elements as ranks, or its rounds look shorter than they are.
+    The plan's array needs at least as many elements as there are ranks. Otherwise some transfers
+    are empty, and the rounds look shorter than they are.
 
     Example:
         >>> from tfdist.plans.ring import ring

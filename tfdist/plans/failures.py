@@ -7,7 +7,8 @@ from typing import NamedTuple
 class Failures(NamedTuple):
     """A model in which ranks fail independently and at random.
 
-    The job's mean time between failures is M = mtbf_s / ranks.
+    In the formulas below, M = mtbf_s / ranks is the job's mean time between failures, C is
+    `write_s`, R is `restart_s`, and tau is the time between checkpoints.
     """
 
     ranks: int

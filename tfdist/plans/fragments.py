@@ -4,7 +4,9 @@ from collections.abc import Sequence
 
 
 def plan_fragments(sizes: Sequence[int], count: int) -> list[slice]:
-    """Splits weights into `count` contiguous fragments of similar size, at most one per weight.
+    """Splits a list of weights into `count` contiguous fragments of similar total size.
+
+    A weight is never split, so fewer than `count` weights give one fragment each.
 
     Example:
         >>> plan_fragments([4, 4, 2, 6, 8], count=3)

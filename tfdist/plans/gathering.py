@@ -4,7 +4,10 @@ from typing import NamedTuple
 
 
 class Branch(NamedTuple):
-    """One rank's part: it collects a row of each of some consecutive ranks, its own first."""
+    """One rank's part in the gather, to which every rank contributes one row.
+
+    The rank collects the rows of a run of consecutive ranks, beginning with its own row.
+    """
 
     length: int  # the number of rows
     children: dict[int, range]  # the rows that each rank sends to this one
@@ -12,7 +15,7 @@ class Branch(NamedTuple):
 
 
 def gathering(rank: int, size: int) -> Branch:
-    """Returns the part of one rank.
+    """Returns which rows a rank receives from which children, and the parent that it sends to.
 
     Example:
         >>> gathering(4, 7)

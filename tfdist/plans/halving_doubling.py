@@ -25,9 +25,11 @@ def halving_doubling(size: int, length: int) -> Plan:
     unfold     1 -ABCD> 0        3 -ABCD> 2                      replace
     ```
 
-    Cost, with q the largest power of two up to p: `2 lg q` rounds, and 2 more if `p > q`; over all
-    ranks `2(q - 1) * length + 2(p - q) * length` elements, from each rank of a power of two
-    `2(p - 1) / p * length`.
+    `0 -CD> 1` means that rank 0 sends shards C and D to rank 1.
+
+    Cost, with q the largest power of two up to p: `2 log2 q` rounds, and 2 more if `p > q`. All
+    ranks together send `2(q - 1) * length + 2(p - q) * length` elements. If p is a power of two,
+    each rank sends `2(p - 1) / p * length`.
 
     Example:
         >>> [r.tolist() for r in halving_doubling(2, 3)]
@@ -35,9 +37,9 @@ def halving_doubling(size: int, length: int) -> Plan:
 
     Reference:
         Thakur, Rabenseifner and Gropp 2005, section 4 (Rabenseifner's algorithm). There the first
-        exchange is with the farthest partner. Here it is with the nearest one: ranks of one host
-        are neighbours, so the largest messages stay inside the host, and with 2^k ranks a host no
-        more crosses the network than with a hierarchical plan.
+        exchange is with the farthest partner, and here it is with the nearest. The ranks of a host
+        are neighbours, so the largest messages stay inside the host. With 2^k ranks per host, no
+        more bytes cross the network than with a hierarchical plan.
     """
     folded = 1 << (size.bit_length() - 1)
     extra = size - folded

@@ -26,14 +26,16 @@ def hierarchical(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     inside    rings of 3
     ```
 
-    Cost, with k ranks per host: `2(k - 1) + 2(p/k - 1)` rounds; a rank sends
-    `2(length / k)(1 - k/p)` elements across, so a host's link carries what one rank alone would
-    have sent.
+    `0 -B> 1` means that rank 0 sends shard B to rank 1.
+
+    Cost, with p ranks and k ranks per host: `2(k - 1) + 2(p/k - 1)` rounds. Each rank sends
+    `2(length / k)(1 - k/p)` elements to other hosts, so a host's link carries as much as it would
+    with one rank per host.
 
     Args:
-        hosts: The ranks of each host; all need the same number, while `hierarchical_master` takes
-            any.
-        length: The elements of the array.
+        hosts: The ranks of each host. All hosts need the same number of ranks; if they differ, use
+            `hierarchical_master`.
+        length: The number of elements in the array.
 
     Example:
         >>> len(hierarchical([[0, 1], [2, 3]], 8).rounds())
@@ -83,7 +85,7 @@ def hierarchical_master(hosts: Sequence[Sequence[int]], length: int) -> Plan:
     elements across.
 
     The arguments are those of `hierarchical`, but hosts may have different numbers of ranks. The
-    first of each is its master.
+    first rank of each host is that host's master.
 
     Example:
         >>> len(hierarchical_master([[0, 1], [2, 3]], 8).rounds())

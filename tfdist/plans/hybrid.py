@@ -10,7 +10,7 @@ from tfdist.plans.ring import ring
 def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) -> Plan:
     """Plans an all-reduce by `hierarchical_master` for a small array, and by `ring` otherwise.
 
-    The former has few rounds, and the latter spreads the load.
+    `hierarchical_master` has few rounds, and `ring` spreads the load over all ranks.
 
     ```
     p = 4, hosts (0 1) (2 3), or p = 6, hosts (0 1 2) (3 4 5)
@@ -19,8 +19,8 @@ def hybrid(hosts: Sequence[Sequence[int]], length: int, threshold: int = 2**18) 
                              so that one link enters and one leaves each host
     ```
 
-    `threshold` is in elements, and defaults to 1 MiB of float32. `tfdist plan` prints where the two
-    times cross on a given network, and `algorithm="auto"` chooses by that prediction.
+    `threshold` is in elements, and defaults to 1 MiB of float32. `algorithm="auto"` uses no fixed
+    threshold: it chooses the algorithm with the lowest predicted time for each bucket.
 
     Example:
         >>> len(hybrid([[0, 1], [2, 3]], 8, threshold=4).rounds())

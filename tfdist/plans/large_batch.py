@@ -1,4 +1,4 @@
-"""The values for training with a large batch, and the settings that are known to fail.
+"""Computes hyperparameters for large batches, and warns of settings that are known to fail.
 
 The constants are fitted to the two networks of `benchmarks/accuracy.py`.
 """
@@ -17,8 +17,8 @@ class Run(NamedTuple):
     """The size of a `fit`.
 
     Attributes:
-        batch_size: The samples of one update, on all ranks together.
-        updates: Their number in all epochs, at that size.
+        batch_size: The number of samples in one update, on all ranks together.
+        updates: The number of updates in all epochs together, at that batch size.
     """
 
     batch_size: int
@@ -27,7 +27,10 @@ class Run(NamedTuple):
 
 
 class Recipe(NamedTuple):
-    """What `LargeBatch` sets; None where its method has no such value. Checkpoints store these."""
+    """The hyperparameters that the `LargeBatch` callback sets; checkpoints store them.
+
+    A field is None if the chosen method, one of `METHODS`, does not use it.
+    """
 
     rate_factor: float
     warmup_epochs: float
@@ -72,12 +75,15 @@ def _common(run: Run, rate_factor: float) -> Recipe:
 
 
 def trust_coefficient(updates: int, rate: float, momentum: float) -> float:
-    """Returns the value with which a step changes a layer by 5 / sqrt(updates) of its norm."""
+    """Returns the trust coefficient of LARS for a run of `updates` steps.
+
+    With it, a step changes a layer's weights by about 5 / sqrt(updates) of their norm.
+    """
     return 5 / math.sqrt(updates) * (1 - momentum) / rate
 
 
 def batch_norm_momentum(updates: int) -> float:
-    """Returns a momentum that averages over at most a fiftieth of a run."""
+    """Returns the momentum that averages over a fiftieth of a run, limited to [0.5, 0.99]."""
     return min(0.99, max(0.5, 1 - 50 / updates))
 
 

@@ -101,13 +101,13 @@ class Estimate(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """The free memory of a host and of a GPU; without the latter, ranks train on CPUs."""
+    """The free memory of a host and of a GPU; if `device_bytes` is None, ranks train on CPUs."""
 
     host_bytes: float | None = None
     device_bytes: float | None = None
 
     def usage(self, estimate: Estimate, ranks_per_host: int) -> float:
-        """Returns the fraction of the scarcer memory that an estimate takes."""
+        """Returns the larger of the fractions of host and GPU memory that an estimate takes."""
         on_host = ranks_per_host * (
             estimate.host_bytes if self.device_bytes else estimate.cpu_bytes
         )
@@ -145,7 +145,11 @@ def estimate_options(job: Training) -> list[Estimate]:
 
 
 def fewest_hosts(job: Training, limits: Limits, max_ranks: int) -> tuple[int, Estimate] | None:
-    """Finds the smallest larger job in which a data-parallel option fits the same global batch."""
+    """Returns the fewest hosts, above `job.hosts`, on which a data-parallel option fits in memory.
+
+    The option's estimate is returned with that number. The global batch stays the same. The result
+    is None if nothing fits with up to `max_ranks` ranks.
+    """
 
     def cheapest(hosts: int) -> Estimate | None:
         return limits.cheapest(estimate_options(job._replace(hosts=hosts)), job.ranks_per_host)
@@ -163,10 +167,10 @@ def fewest_hosts(job: Training, limits: Limits, max_ranks: int) -> tuple[int, Es
 
 
 def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
-    """Estimates GPipe with a rank for each stage, given their first layers.
+    """Estimates a GPipe pipeline with one rank per stage; `starts` has each stage's first layer.
 
-    A pipeline trains a copy of the model, whose other stages are gathered on the host, after `fit`
-    with their optimizer state.
+    A pipeline trains a copy of the model. Each rank also gathers the weights of the other stages in
+    host memory, and after `fit` it gathers their optimizer state too.
     """
     weights = weights_of(job.layers)
     pipelines = job.ranks // len(starts)
@@ -200,7 +204,7 @@ def estimate_pipeline(job: Training, starts: Sequence[int]) -> Estimate:
 
 
 def weights_of(layers: Sequence[Layer]) -> list[Weight]:
-    """Returns the weights of some layers, tied ones once."""
+    """Returns the weights of some layers; a weight that layers share is listed once."""
     return list(dict.fromkeys(weight for layer in layers for weight in layer.weights))
 
 
@@ -282,7 +286,7 @@ def _estimate(
 
 
 def _replicated(job: Training, weights: Sequence[Weight]) -> Parts:
-    """Counts the bytes of replicated weights, whose dense gradients also fill pooled buckets."""
+    """Counts the bytes of replicated weights, with the all-reduce buffers of their gradients."""
     trained = [weight for weight in weights if weight.is_trainable]
     buckets = (
         sum(_wire_bytes(weight) for weight in trained if not weight.lookups) if job.ranks > 1 else 0
@@ -300,8 +304,8 @@ def _replicated(job: Training, weights: Sequence[Weight]) -> Parts:
 def _owned(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
     """Counts the bytes of weights whose optimizer state is sharded.
 
-    A rank has all its local gradients, the sums of those that it owns, and two buckets, each packed
-    and unpacked.
+    A rank holds all its local gradients, the summed gradients of the weights that it updates, and
+    four bucket buffers: two buckets, each in packed and in unpacked form.
     """
     trained = [weight for weight in weights if weight.is_trainable]
     fair_bytes = _total(trained) / ranks
@@ -324,8 +328,8 @@ def _owned(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
 def _sharded(job: Training, weights: Sequence[Weight], ranks: int) -> Parts:
     """Counts the bytes of sharded weights.
 
-    Besides its shards, a rank has two blocks of unsharded weights, their gradients, and a copy of
-    the gradient that is being summed.
+    Weights are gathered in blocks of about `fusion_bytes`. Besides its shards, a rank holds two
+    such blocks, their gradients, and a copy of the gradient that is being summed.
     """
     trained = [weight for weight in weights if weight.is_trainable]
     blocks: list[list[Weight]] = [[], []]
@@ -375,7 +379,11 @@ def _building(weights: Sequence[Weight]) -> int:
 
 
 def _update_bytes(job: Training, trained: Sequence[Weight]) -> float:
-    """Counts the two temporary tensors of an update, which optimizer state always makes dense."""
+    """Counts the bytes of the two temporary tensors of the largest weight's update.
+
+    With optimizer state, these tensors have the full size of the weight even if its gradient is
+    sparse.
+    """
     return 2 * max(
         (weight.size_bytes if job.slots else _gradient_bytes(job, weight) for weight in trained),
         default=0,

@@ -1,4 +1,7 @@
-"""Plans the messages of `shard_optimizer`: gradients to their owners, and new weights back."""
+"""Plans the messages of `shard_optimizer`: gradients to their owners, and new weights back.
+
+A tensor's owner is the rank that keeps its optimizer state and updates it.
+"""
 
 import collections
 import enum
@@ -9,7 +12,7 @@ from typing import NamedTuple
 from tfdist.plans import buckets
 
 SPLIT_BY_ROWS = -1
-"""In place of an owner: each rank has some rows."""
+"""Used in place of an owner's rank for a tensor of which each rank updates some rows."""
 
 _MIN_CHUNK_BYTES = 2**20
 _SLACK = 1.02  # so that a bias adds no message to those that its kernel fills
@@ -25,11 +28,11 @@ class Route(enum.Enum):
     OWNERS = enum.auto()
     """Each rank's shard has the tensors that it owns, padded to the longest shard."""
     ALL_REDUCE = enum.auto()
-    """All ranks get all tensors, which sends less where shards would be mostly padding."""
+    """All ranks get all tensors. This sends fewer bytes if the shards would be mostly padding."""
 
 
 class OwnerMessage(NamedTuple):
-    """A route, and the chunks that take it: each a tensor's index, and a span of its bytes."""
+    """A message's route and chunks; a chunk is a tensor's index and a range of its bytes."""
 
     route: Route
     chunks: list[tuple[int, range]]
@@ -51,8 +54,8 @@ def plan_owner_messages(
 ) -> list[OwnerMessage]:
     """Divides tensors, given in layer order, into messages in the order of the backward pass.
 
-    For a tensor that is `SPLIT_BY_ROWS`, the size and the spans are those of one rank's part. So
-    it adds the same few chunks for any number of ranks.
+    For a tensor that is `SPLIT_BY_ROWS`, its entry in `sizes_bytes` and the byte ranges of its
+    chunks refer to one rank's part. So the number of its chunks does not grow with the ranks.
 
     Example:
         >>> owners = [SPLIT_BY_ROWS, 0, 1]
@@ -106,8 +109,8 @@ def plan_residual_messages(
 ) -> list[OwnerMessage]:
     """Divides gradients, each with one owner, into messages that have compression residuals.
 
-    This plan is part of the checkpoint format and must not change: a stored residual is laid out
-    like its message, and does not say which gradients that held.
+    This plan is part of the checkpoint format and must not change. A stored residual is laid out
+    like its message, and the checkpoint does not record which gradients the message held.
     """
     capacity = buckets.full_bytes(sum(sizes_bytes), fusion_bytes)
     shard_bytes = int(_SLACK * max(fusion_bytes // ranks, _MIN_CHUNK_BYTES))
@@ -123,7 +126,7 @@ def plan_residual_messages(
 
 
 def _renumber(plan: list[list[int]], indices: Sequence[int]) -> list[list[int]]:
-    """Replaces the positions in a plan for some tensors by those tensors' indices."""
+    """Maps a plan for a subset of the tensors back to all tensors: i becomes `indices[i]`."""
     return [[indices[position] for position in bucket] for bucket in plan]
 
 

@@ -15,9 +15,10 @@ def pipelines_of(size: int, ranks: int, *, has_local_steps: bool = False) -> lis
                    pipeline 1    rank  1   3   5   7
     ```
 
-    Ranks are numbered host by host. Replicas of a stage are neighbours, since the gradients that
-    they all-reduce are larger than the activations between stages. With local steps, only stages
-    wait for each other, so they are neighbours instead.
+    Ranks are numbered host by host, so consecutive ranks tend to share a host. The replicas of a
+    stage get consecutive ranks, since the gradients that they all-reduce are larger than the
+    activations between stages. With local steps, only the stages of a pipeline wait for each other
+    in every step, so these stages get consecutive ranks instead.
     """
     if ranks < 1 or size % ranks:
         raise InvalidArgumentError(

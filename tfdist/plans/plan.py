@@ -34,9 +34,10 @@ class Plan:
         replace:  array of d [a, b)   =  array of s [a, b) as it was when the round started
     ```
 
-    A slice that a rank receives in a round is not sent by it in that round. Empty transfers are
-    left out; empty rounds are not, so the number of rounds does not depend on the length. Rounds
-    are generated lazily: a ring of 4,096 ranks has 33 million transfers.
+    s is the source rank, d is the destination rank, and [a, b) is a slice of the array. A rank
+    never sends a slice in the round in which it receives that slice. Empty transfers are left out,
+    but empty rounds are kept, so the number of rounds does not depend on the length. Rounds are
+    generated lazily: a ring of 4,096 ranks has 33 million transfers.
 
     Example:
         >>> Plan(2, 3, lambda: iter([transfers([0], [1], [0], [3], add=True)])).rounds()[0].tolist()
@@ -96,7 +97,10 @@ def transfers(
 
 
 def there_and_back(plan: Plan) -> Plan:
-    """Extends a reduction to an all-reduce by adding its rounds in reverse order and direction."""
+    """Extends a reduction to an all-reduce by appending its rounds in reverse order and direction.
+
+    In the appended rounds, the received values replace the old ones.
+    """
 
     def rounds() -> Iterator[np.ndarray]:
         there = plan.rounds()
@@ -139,7 +143,7 @@ def in_each(
 def on_all(
     flat_plan: Callable[[int, int], Plan], hosts: Sequence[Sequence[int]], length: int
 ) -> Plan:
-    """Runs a flat plan on all ranks, ordered so that those of a host are neighbours."""
+    """Runs a single-level plan, such as a ring, on all ranks, ordered host by host."""
     ranks = [rank for host in hosts for rank in host]
     return flat_plan(len(ranks), length).placed(ranks, 0, len(ranks), length)
 

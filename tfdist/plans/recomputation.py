@@ -1,4 +1,7 @@
-"""Decides which tensors a segment recomputes, so that earlier ones need not store them."""
+"""Decides which tensors a segment recomputes, so that earlier segments need not store them.
+
+A segment is a part of a step that XLA compiles as one program.
+"""
 
 import enum
 from collections.abc import Collection, Mapping, Sequence
@@ -30,17 +33,18 @@ def plan_recomputation(
     needed_shapes: Collection[str] = (),
     stored: Collection[str] = (),
 ) -> set[str]:
-    """Returns the tensors that a segment should compute again from others that take fewer bytes.
+    """Returns the names of the tensors that a segment should recompute from smaller tensors.
 
     Within one program, XLA never stores the elementwise results between two kernels, such as the
-    float32 copy of a float16 activation. As an input of a later segment, each would be stored. A
-    tensor of which only the shape is needed is recomputed at any cost, since XLA then drops it.
+    float32 copy of a float16 activation. But such a result would be stored if it were an input of a
+    later segment. If only a tensor's shape is needed, the tensor is recomputed whatever its `Cost`,
+    since XLA then drops the computation.
 
     Args:
         values: The tensors of earlier segments and their inputs, in topological order.
-        needed: Those whose values the segment uses.
-        needed_shapes: Those of which it uses only the shapes.
-        stored: Needed ones that are passed on in any case.
+        needed: The tensors whose values the segment uses.
+        needed_shapes: The tensors of which the segment uses only the shapes.
+        stored: The needed tensors that are passed to the segment in any case.
 
     Example:
         >>> values = {"half": Value(2, Cost.KERNEL), "single": Value(4, Cost.FUSED, ["half"])}

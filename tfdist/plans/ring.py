@@ -24,8 +24,10 @@ def ring(size: int, length: int) -> Plan:
     add         F>1  A>2  B>3  C>4  D>5  E>0   ...   replace   A>1  B>2  C>3  D>4  E>5  F>0   ...
     ```
 
-    Cost: `2(p - 1)` rounds; over all ranks `2(p - 1) * length` elements, from each
-    `2(p - 1) / p * length`.
+    `D>1` means that the rank sends shard D to rank 1.
+
+    Cost: `2(p - 1)` rounds. Each rank sends `2(p - 1) / p * length` elements, and all ranks
+    together send `2(p - 1) * length`.
 
     Example:
         >>> [r.tolist() for r in ring(2, 3)]

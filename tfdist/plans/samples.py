@@ -23,7 +23,8 @@ class Transfer(NamedTuple):
 def own_indices(length: int, runs: Sequence[int], rank: int, *, shuffles: bool) -> np.ndarray:
     """Returns a rank's indices, if ranks take turns and each takes `runs[rank]` elements.
 
-    With `shuffles`, it gets as many, but spread at random: data may be sorted by class.
+    With `shuffles`, the rank gets the same number of indices, but spread at random, because the
+    data may be sorted by class.
 
     Example:
         >>> own_indices(8, [2, 1], 0, shuffles=False).tolist()
@@ -38,10 +39,11 @@ def own_indices(length: int, runs: Sequence[int], rank: int, *, shuffles: bool) 
 
 
 def own_mask(runs: Sequence[int], rank: int, *, shuffles: bool) -> np.ndarray:
-    """Returns which elements a rank takes of a sequence of any length; the mask repeats.
+    """Returns a mask of the elements that a rank takes; repeat it to cover a longer sequence.
 
-    With `shuffles`, each round of turns is permuted on its own. Shares stay equal, but no period of
-    the data, such as alternating classes, gives a rank one kind of element.
+    Ranks take turns, and each takes `runs[rank]` elements. With `shuffles`, the order is permuted
+    anew in each round of turns. Each rank's share stays the same, but periodic data, such as
+    alternating classes, cannot give a rank only one kind of element.
 
     Example:
         >>> own_mask([2, 1], 0, shuffles=False).tolist()
@@ -55,10 +57,11 @@ def own_mask(runs: Sequence[int], rank: int, *, shuffles: bool) -> np.ndarray:
 
 
 def file_groups(num_files: int | None, num_ranks: int) -> list[int]:
-    """Returns into how many groups files could be split, the most first.
+    """Returns the possible numbers of groups, above 1, into which to split files; largest first.
 
-    The ranks of a group split its records. Each number divides that of the ranks, and gives each
-    group about as many files, if their number is known.
+    Each group of files is read by some ranks, which split its records among them. So the number of
+    groups must divide `num_ranks`. If `num_files` is known, all groups must also get about the same
+    number of files.
 
     Example:
         >>> [file_groups(num_files, 4) for num_files in (1, 2, 5, 15)]
@@ -76,11 +79,11 @@ def file_groups(num_files: int | None, num_ranks: int) -> list[int]:
 
 
 class Skip(NamedTuple):
-    """Where the ranks are after some steps.
+    """The position of the ranks in their data after `steps` steps.
 
     Attributes:
-        num_passes: The passes that have ended.
-        taken: How many samples each rank has taken of its share in the next one.
+        num_passes: The number of completed passes over the data.
+        taken: For each rank, how many of its samples it has taken in the current pass.
     """
 
     steps: int
@@ -98,16 +101,19 @@ def plan_skip(
     joins_passes: bool = False,
     drops_remainder: bool = False,
 ) -> Skip:
-    """Finds the last of some steps after which no rank has run out of its share in that pass.
+    """Finds how many of `steps` steps the ranks can skip, and their position afterwards.
+
+    That is the latest step after which every rank still has samples left in the current pass over
+    the data. If there is no such step, the result has `steps=0`.
 
     Args:
-        counts: The samples of each rank in a pass.
+        counts: The number of samples that each rank has in one pass.
         sizes_of: Returns each rank's part of a batch of some size.
         size: The global batch size.
         steps: The number of steps to skip.
-        num_passes: How many there are; negative if they do not end.
-        joins_passes: Whether the rest of a pass joins the first batch of the next.
-        drops_remainder: Whether that rest is dropped otherwise.
+        num_passes: The number of passes over the data; negative if the data repeats forever.
+        joins_passes: Whether the samples left over from a pass join the first batch of the next.
+        drops_remainder: Whether left-over samples are dropped, if passes are not joined.
 
     Example:
         >>> plan_skip([7, 5], lambda total: [total - total // 2, total // 2], 4, 3)
@@ -133,7 +139,10 @@ def plan_skip(
 
 
 def plan_ordered_transfers(available: Sequence[int], wanted: Sequence[int]) -> list[Transfer]:
-    """Cuts the samples of all ranks anew, in their order. A rank may send some to itself.
+    """Plans transfers that give each rank `wanted[rank]` samples and keep the samples in order.
+
+    The samples of all ranks are taken as one sequence, which is cut at new positions. Samples that
+    stay on a rank appear as a transfer from that rank to itself.
 
     Example:
         >>> [tuple(transfer) for transfer in plan_ordered_transfers([4, 2, 0], [2, 2, 2])]
@@ -148,7 +157,7 @@ def plan_ordered_transfers(available: Sequence[int], wanted: Sequence[int]) -> l
 
 
 def plan_transfers(available: Sequence[int], wanted: Sequence[int]) -> list[Transfer]:
-    """Gives each rank the samples that it lacks, from those that others can spare.
+    """Plans transfers from ranks with more samples than they want to ranks with too few.
 
     Example:
         >>> [tuple(transfer) for transfer in plan_transfers([3, 0, 4], [2, 2, 2])]

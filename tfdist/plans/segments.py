@@ -26,9 +26,11 @@ class Node(NamedTuple):
 def plan_cuts(
     buckets: Sequence[Sequence[int]], sizes_bytes: Sequence[int], fusion_bytes: int
 ) -> list[list[int]]:
-    """Joins buckets into the at most three parts in which a backward pass hands over gradients.
+    """Joins gradient buckets into at most three parts; the backward pass is cut after each part.
 
-    A cut must let three quarters of a full bucket leave early, since less is not worth a segment.
+    A cut lets the gradients before it be sent while the backward pass continues. A part before a
+    cut must have at least three quarters of `fusion_bytes`, since sending less early is not worth
+    another segment.
 
     Example:
         >>> plan_cuts([[4], [3], [2], [1], [0]], [10] * 5, fusion_bytes=20)
@@ -57,10 +59,10 @@ def plan_segments(nodes: Sequence[Node]) -> list[list[int]]:
     ```
 
     Each node gets a level, which rises along each edge that enters a segment from outside. A node
-    outside of XLA gets the lowest level that it can have, so that messages leave early. All others
-    get the highest: then the forward pass stays with the backward pass, although it need not wait
-    for the barrier, and optimizer state is read where it is updated. A segment is the nodes of one
-    level and device.
+    outside of XLA gets the lowest level that it can have, so that messages leave early. A node that
+    can be compiled gets the highest level that it can have. So the forward pass stays with the
+    backward pass, although the forward pass need not wait for the barrier, and optimizer state is
+    read where it is updated. A segment consists of the nodes of one level and device.
 
     Example:
         >>> forward, barrier, backward = Node([], "GPU:0"), Node([], None), Node([0, 1], "GPU:0")

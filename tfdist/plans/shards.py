@@ -5,19 +5,23 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 MIN_TABLE_BYTES = 16 * 2**20
-"""From this size on, `shard_optimizer` shards an embedding table itself."""
+"""From this size on, `shard_optimizer` shards an embedding table, and not only its state."""
 
 
 def min_sharded_bytes(fusion_bytes: int) -> int:
-    """Returns the size below which a variable is not worth three messages a step to shard."""
+    """Returns the size from which a variable is sharded.
+
+    Sharding costs three messages in each step, which a smaller variable is not worth.
+    """
     return fusion_bytes // 256
 
 
 def packed_block_bytes(largest_bytes: int, fusion_bytes: int) -> int:
     """Returns how many bytes of weights a GPU gathers in one message, given the largest weight.
 
-    That weight needs a buffer of its size anyway. The upper bound keeps a large table from
-    enlarging all blocks; by default it is 128 MiB, beside which a call's latency is small.
+    The result is `largest_bytes`, since that weight needs a buffer of its size anyway, limited to
+    between 2 and 8 times `fusion_bytes`. The upper limit keeps one large table from enlarging all
+    messages. By default it is 128 MiB, a size at which a call's latency hardly matters.
 
     Example:
         >>> [packed_block_bytes(largest, fusion_bytes=16) for largest in (4, 100, 1000)]
@@ -36,7 +40,7 @@ def split_rows(rows: int, holders: int) -> list[slice]:
 class RowLayout(NamedTuple):
     """A tensor as a matrix, of which each rank has a run of rows.
 
-    Only the last ranks may have fewer, or none.
+    All ranks have the same number of rows, except that the last ranks may have fewer or none.
 
     Example:
         >>> [RowLayout.of((10, 4), 3).rows_of(rank) for rank in range(3)]
@@ -56,9 +60,9 @@ class RowLayout(NamedTuple):
 
     @property
     def padded_rows(self) -> int:
-        """The rows of each rank's message.
+        """The number of rows in each rank's message, including padding.
 
-        Its elements are even in number, since 16-bit floats travel in pairs.
+        A message has an even number of elements, since 16-bit floats are sent in pairs.
         """
         rows = -(-self.rows // self.ranks)
         return rows + rows * self.width % 2

@@ -19,7 +19,7 @@ from tfdist.state.metric_handles import accesses_metric_state
 
 
 def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> bool:
-    """Returns whether `update(*samples)` only adds sums; False unless that is proven.
+    """Returns True if `update(*samples)` provably only adds sums over samples to a metric's state.
 
     It traces the update for batches of any size, without running it.
     """
@@ -36,7 +36,10 @@ def is_additive(update: Callable[..., object], samples: Sequence[tf.Tensor]) -> 
 
 
 def _added_terms(graph: tf.Graph) -> list[tf.Tensor]:
-    """Returns the nonzero terms that a graph adds to metric state, if it does nothing else."""
+    """Returns the nonzero terms that a graph adds to metric state.
+
+    The list is empty if the graph has any other effect, or if a term depends on metric state.
+    """
     terms = []
     for op in graph.get_operations():
         if op.type == "ReadVariableOp" or not _has_effect(op):

@@ -16,7 +16,7 @@ from tfdist.step.replicas import current_step, in_replica, step_context
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices | None
 Differentiate = Callable[[object, object, object], object]
-"""Takes targets, sources and output gradients, which may be nested."""
+"""A function that returns gradients, given targets, sources and output gradients (all nestable)."""
 
 
 @patch(
@@ -82,7 +82,10 @@ def _differentiate(
 
 
 def _note_lookups(gradients: object) -> None:
-    """Tells the all-reduce which slices to add up."""
+    """Notes the embedding lookups behind sparse gradients, for the all-reduce.
+
+    The all-reduce needs them to know which slices (rows of a `tf.IndexedSlices`) to add up.
+    """
     step = current_step()
     context = step_context()
     sparse = [value for value in tf.nest.flatten(gradients) if isinstance(value, tf.IndexedSlices)]
@@ -98,10 +101,12 @@ def _note_lookups(gradients: object) -> None:
 
 
 def factor_of_samples(loss: tf.Tensor) -> tf.Tensor:
-    """Returns the factor that cancels the replica's share of a per-sample loss, or else 1.
+    """Returns 1 / (the replica's share of the batch) for a per-sample loss, and 1 for other losses.
 
-    It goes by the leading dimension, and so is only for steps that run on shards as they are
-    written, as with `loss_reduction="mean"`.
+    The factor cancels the weight that the replica's gradients get when they are averaged. A loss
+    counts as per-sample if its leading dimension is unknown or equals the replica's number of
+    samples. That test suits only steps that run unchanged on each shard, as with
+    `loss_reduction="mean"`.
     """
     if loss.shape.rank == 0:
         return tf.ones([])

@@ -31,7 +31,7 @@ from tfdist.step.replicas import (
     targets={"keras.losses.Loss": ["__call__"]},
 )
 def patch_losses(patch: Patch) -> None:
-    """Gives losses what they need of the other replicas' samples.
+    """Makes each kind of loss use the other replicas' samples as far as it needs them.
 
     ```
     one value per sample                     each replica computes those of its shard
@@ -60,7 +60,7 @@ def patch_custom_losses(model: keras.Model) -> None:
 def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
     """Wraps a `__call__` to receive the global batch in Keras's methods.
 
-    A custom training loop calls it unchanged.
+    In a custom training loop, the wrapper calls the original method with the same arguments.
     """
 
     @functools.wraps(original)
@@ -92,7 +92,7 @@ def _on_global_batch(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Ten
 
 
 def _alone_in_stage(distributed: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """Wraps a loss to be left unscaled in a pipeline, which weights it by itself."""
+    """Wraps a loss so that it is not scaled in a pipeline stage: the pipeline weights losses."""
 
     @functools.wraps(distributed)
     def call(self: keras.losses.Loss, *args: object, **kwargs: object) -> tf.Tensor:
@@ -114,7 +114,7 @@ def _contribution(loss: keras.losses.Loss, result: tf.Tensor) -> tf.Tensor:
 
 
 def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
-    """Wraps `Loss.__call__` to receive the global batch where it needs it."""
+    """Wraps `Loss.__call__` so that a loss which needs all samples receives the global batch."""
 
     @functools.wraps(original)
     def call(
@@ -153,7 +153,8 @@ def _distributed(original: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]
 def _allowing_means(loss: keras.losses.Loss, allows: bool) -> Iterator[None]:
     """Lifts Keras 2's ban on mean reductions in a custom step.
 
-    Keras bans them because they would ordinarily count once per replica.
+    Keras bans these reductions because each replica's mean would ordinarily be counted in full. If
+    `allows` is false, nothing changes.
     """
     before = getattr(loss, "_allow_sum_over_batch_size", None)
     if before is not None:

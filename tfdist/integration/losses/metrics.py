@@ -89,7 +89,11 @@ def _patch_class(cls: type) -> None:
 
 
 def following_outputs(call: Update) -> Update:
-    """Marks Keras 3's compiled loss, which updates no means but the per-output losses."""
+    """Wraps Keras 3's compiled loss to record the model's outputs while that loss runs.
+
+    The only `Mean` metrics that the compiled loss updates are the per-output losses. So an update
+    can tell from the recorded outputs that it is of such a loss.
+    """
 
     @functools.wraps(call)
     def call_and_mark(
@@ -107,9 +111,10 @@ def following_outputs(call: Update) -> Update:
 
 
 def output_loss_weight(sample_weight: tf.Tensor | None) -> tf.Tensor | None:
-    """Returns the weight of a per-output loss: Keras counts samples only if their number is static.
+    """Returns the weight for an update of a `Mean`: the number of samples, for a per-output loss.
 
-    The weight of any other update is returned unchanged.
+    Keras itself counts the samples only if their number is static. For any other update, or if a
+    weight is given, `sample_weight` is returned unchanged.
     """
     if sample_weight is None:
         for output in tf.nest.flatten(_thread.outputs):
@@ -215,7 +220,7 @@ def _update(
 def _is_builtin(metric: keras.metrics.Metric) -> bool:
     """Returns whether a metric's state is known to be summed over replicas.
 
-    That holds if Keras wrote all of the metric, and it was created under the strategy.
+    That holds if the metric has no code of the user's, and was created under the strategy.
     """
     function = getattr(metric, "_fn", None)
     is_plain = function is None or (
@@ -232,8 +237,8 @@ class _Arguments:
     """The flattened arguments of `update_state`.
 
     Attributes:
-        values: The arguments, followed by the Keras masks of those that have one.
-        samples: The indices of those that have a batch axis.
+        values: The arguments, followed by the Keras masks of the arguments that have a mask.
+        samples: The indices of the `values` that have a batch axis.
     """
 
     def __init__(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
@@ -264,7 +269,10 @@ class _Arguments:
     def call(
         self, update: Update, tensors: list[tf.Tensor], indices: list[int] | None = None
     ) -> object:
-        """Calls `update` with other tensors at some indices, by default at those of the samples."""
+        """Calls `update` with `tensors` in place of the values at `indices`.
+
+        By default, `tensors` replace the values that have a batch axis.
+        """
         if indices is None:
             indices = self.samples
         values = list(self.values)

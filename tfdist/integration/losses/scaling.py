@@ -35,7 +35,10 @@ _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
 
 
 def _relative_weight(divisor: tf.Tensor) -> tf.Tensor:
-    """Returns the weight of a masked or weighted mean, relative to the replica's batch share.
+    """Returns the factor that corrects a replica's masked or weighted mean.
+
+    `divisor` is the sum of the replica's mask or sample weights. The factor is the replica's share
+    of all divisors, divided by its share of the batch.
 
     This is a collective: every replica must call it.
     """
@@ -111,7 +114,10 @@ def _patch_keras_3(patch: Patch) -> None:
 
 
 def _marking_penalties(add_loss: Callable[..., None]) -> Callable[..., None]:
-    """Marks the penalty of an activity regularizer, a sum over samples before Keras 3.14."""
+    """Wraps `add_loss` to mark the penalty of an activity regularizer as a sum over samples.
+
+    Keras computes that penalty as a sum before version 3.14.
+    """
 
     @functools.wraps(add_loss)
     def add(self: keras.layers.Layer, loss: tf.Tensor) -> None:
@@ -154,8 +160,8 @@ def _summing_samples(aggregate: Callable[..., tf.Tensor]) -> Callable[..., tf.Te
 class _PerReplicaLosses:
     """Replaces the list `Layer._losses` of Keras 3 by one list per replica.
 
-    Replicas are threads that take turns. While one waits in a collective, the next would clear its
-    losses and leave its own.
+    Replicas are threads that take turns. With a shared list, while one replica waits in a
+    collective, the next replica would replace the waiting replica's losses by its own.
     """
 
     def __get__(self, layer: keras.layers.Layer, owner: object = None) -> object:

@@ -18,8 +18,9 @@ from tfdist.state.training_state import reduces_every_batch
 from tfdist.step.runner import runner_of
 
 UpdateCheck = Callable[[list[Gradient], list[tf.Variable], Callable[[list[Gradient]], None]], None]
-"""Reduces the gradients of some variables, and passes them to a step or skips it; called in each
-replica.
+"""A function `check(gradients, variables, step)`, which is called in each replica.
+
+It reduces the gradients, and then either calls `step` with them or skips the step.
 """
 _check: contextvars.ContextVar[UpdateCheck | None] = contextvars.ContextVar(
     "tfdist_update_check", default=None
@@ -62,9 +63,9 @@ def accumulate(
 
     Every replica must call it.
 
-    `next_batch` is called once, across replicas, and returns whether a step is due and of how many
-    batches. If the gradients `are_reduced`, the accumulators stay replicated. `step` is told
-    whether the means are reduced.
+    `next_batch()` is called once, in cross-replica context. It returns whether a step is due, and
+    the number of batches that the step covers. If the gradients `are_reduced`, the accumulators
+    stay equal on all replicas. `step` receives the means, and whether they are already reduced.
     """
     check = _check.get()
     if not are_reduced:
@@ -120,7 +121,8 @@ def accumulate_in_keras(
 ) -> None:
     """Runs Keras's own accumulation, on Keras's own variables.
 
-    `before(optimizer, means, variables, step)` must take the step.
+    When an update is due, `before(optimizer, means, variables, step)` is called. It must call
+    `step` with the mean gradients, which it may reduce first.
     """
     steps = optimizer.gradient_accumulation_steps
 

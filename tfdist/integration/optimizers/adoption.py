@@ -26,10 +26,11 @@ class _NadamInfo(Record):
 
 
 def adopt(optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy) -> None:
-    """Moves an optimizer, and those inside it, to a strategy in whose scope they were not created.
+    """Moves an optimizer that was created outside of a strategy's scope to that strategy.
 
-    TensorFlow refuses such an optimizer (Keras 2 only with `use_ema`), but passing it to `compile`
-    in the scope shows the intent.
+    The optimizers that it wraps are moved too. TensorFlow would refuse such an optimizer (with
+    Keras 2, only if it has `use_ema`), but a user who passes it to `compile` in the scope clearly
+    wants it distributed.
     """
     for inner in nested(optimizer):
         if getattr(inner, "_distribution_strategy", strategy) is not strategy:
@@ -58,7 +59,8 @@ def is_horovod_optimizer(optimizer: keras.optimizers.Optimizer) -> bool:
 def make_replica_safe(optimizer: keras.optimizers.Optimizer) -> None:
     """Makes tensorflow-addons' MultiOptimizer thread-safe.
 
-    It keeps gradients in its attributes, where replicas would overwrite each other's.
+    MultiOptimizer keeps gradients in its attributes, where one replica would overwrite the
+    gradients of another. Other optimizers are left unchanged.
     """
     if type(optimizer).__name__ == "MultiOptimizer" and hasattr(optimizer, "optimizer_specs"):
         specs = optimizer.optimizer_specs
@@ -90,7 +92,10 @@ class _ReplicaSpec(dict[str, object]):
     targets={"keras.optimizers.Nadam": ["update_step"]},
 )
 def patch_nadam(patch: Patch) -> None:
-    """Gives each copy of a weight the same counter, and its own device's copy of the schedule."""
+    """Makes Nadam update all copies of a weight at the same position in its momentum schedule.
+
+    Each copy of the weight also uses the copy of the schedule's variable that is on its device.
+    """
     update = keras.optimizers.Nadam.update_step
 
     @functools.wraps(update)

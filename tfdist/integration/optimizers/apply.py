@@ -55,7 +55,7 @@ from tfdist.step.replicas import current_step, in_replica, step_context
     },
 )
 def patch_apply(patch: Patch) -> None:
-    """Wraps the method in Keras's own classes."""
+    """Wraps the method that applies gradients in Keras's own optimizer classes."""
     name = name_of_apply()
     for cls in applying_classes():
         patch.set(cls, name, distributed_apply(getattr(cls, name)))
@@ -69,8 +69,9 @@ def distributed_apply(method: Callable[..., object]) -> Callable[..., object]:
 def patch_overrides() -> None:
     """Extends `patch_apply` to the subclasses defined so far that override the method.
 
-    An override ends in the method of Keras or of another optimizer, which builds the state and
-    works outside of steps. But one of a library must already run in the replicas.
+    An override eventually calls the method of Keras or of another optimizer. That method already
+    builds the state and works outside of steps, so the override needs neither. But a library's
+    override must itself run in the replicas, and not in the trace of the global batch.
     """
     name = name_of_apply()
     pending = applying_classes()
@@ -158,5 +159,8 @@ def _defer(update: Update, apply: Callable[[list[tf.Tensor]], object]) -> None:
 
 
 def _sees_layers(optimizer: keras.optimizers.Optimizer) -> bool:
-    """K-FAC reads the tensors of layers, which only a replica's trace has."""
+    """Returns whether an optimizer, or one inside it, reads the tensors of layers, as K-FAC does.
+
+    Only a replica's trace has these tensors.
+    """
     return any(getattr(inner, "sees_layers", False) for inner in nested(optimizer))

@@ -1,4 +1,4 @@
-"""Updates the compiled metrics before the weights, so that they are sent with the gradients."""
+"""Updates the compiled metrics before the weights, to send their state with the gradients."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class _RecordingModel:
     targets={"keras.Model": ["train_step"]},
 )
 def patch_update_order(patch: Patch) -> None:
-    """Defers the optimizer's call in Keras's own `train_step` until that has returned."""
+    """Makes Keras's own `train_step` apply its gradients last, after it has updated the metrics."""
     plain_step = keras.Model.train_step
     if not is_keras_module(getattr(plain_step, "__globals__", {}).get("__name__", "")):
         return  # the user has replaced it, and may return other logs

@@ -1,7 +1,7 @@
-"""Builds the optimizers of a custom step when it first uses them, as Keras 3 does in one process.
+"""Builds each optimizer of a custom step on first use, as Keras 3 does in one process.
 
 Under a strategy, Keras builds the compiled optimizer before the step. But a custom step may never
-use that one, or may also train variables that the model does not own.
+use the compiled optimizer, or may also train variables that the model does not own.
 """
 
 from __future__ import annotations
@@ -78,7 +78,10 @@ def _may_postpone(strategy: tf.distribute.Strategy) -> bool:
 
 @contextlib.contextmanager
 def postponing_optimizer(model: keras.Model) -> Iterator[None]:
-    """Hides from Keras that the compiled optimizer of a custom step is not built."""
+    """Keeps Keras from building the compiled optimizer of a custom step, within this context.
+
+    The optimizer claims to be built meanwhile. Nothing changes if its build cannot wait.
+    """
     optimizer = getattr(model, "optimizer", None)
     is_custom = type(model).train_step is not keras.Model.train_step
     if not (is_custom and _may_wait_for_step(optimizer, model.distribute_strategy)):
@@ -93,7 +96,7 @@ def postponing_optimizer(model: keras.Model) -> Iterator[None]:
 
 
 def noting_reads(variables: property) -> property:
-    """Wraps `Optimizer.variables`, since a step that reads it is a use of the optimizer too."""
+    """Wraps `Optimizer.variables` so that reading it in a traced step counts as a first use."""
 
     def read(optimizer: keras.optimizers.Optimizer) -> list[keras.Variable]:
         if not tf.executing_eagerly() and not optimizer.built:
@@ -108,7 +111,10 @@ def noting_reads(variables: property) -> property:
 
 
 def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
-    """Wraps `load_own_variables`, by which a callback may restore slots before the first step."""
+    """Wraps `load_own_variables` to first build a postponed optimizer, if slots are loaded.
+
+    A callback may restore slots in this way before the first step.
+    """
 
     @functools.wraps(load)
     def run(optimizer: keras.optimizers.Optimizer, store: Mapping[str, object]) -> None:
@@ -121,7 +127,10 @@ def building_to_load(load: Callable[..., None]) -> Callable[..., None]:
 
 
 def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
-    """Wraps `set_weights`, which refuses an optimizer that is not built."""
+    """Wraps `set_weights` to accept an optimizer whose build was postponed.
+
+    Keras refuses an optimizer that is not built.
+    """
 
     @functools.wraps(set_weights)
     def run(optimizer: keras.optimizers.Optimizer, weights: Sequence[object]) -> None:
@@ -138,7 +147,10 @@ def building_to_set(set_weights: Callable[..., None]) -> Callable[..., None]:
 
 
 def _lacks_slots(optimizer: keras.optimizers.Optimizer, count: int) -> bool:
-    """Returns whether that many values are too few for the whole model, whose step has not run."""
+    """Returns whether `count` values include slots, but for only some of the model's variables.
+
+    It is False unless the optimizer's build is still postponed.
+    """
     if optimizer not in _postponed or optimizer.built or not _uses_only_given_slots(optimizer):
         return False
     return 0 < count - len(optimizer.variables) < count_slots(optimizer, _postponed[optimizer])
@@ -188,8 +200,9 @@ def _build_in_step(
 ) -> None:
     """Builds an optimizer that a step is about to apply to some variables.
 
-    The compiled one also learns all of the model's, for which Keras builds it when it loads a file.
-    Their slots are allocated only when they are needed.
+    The compiled optimizer is built for all trainable variables of the model too, because Keras
+    builds it for those when it loads a file. The slots of these extra variables are allocated only
+    when they are needed.
     """
     expected = [*_postponed.pop(optimizer, []), *variables]
     distinct = list({id(unwrap(variable)): variable for variable in expected}.values())
@@ -214,6 +227,6 @@ def _build_in_step(
 
 
 def _uses_only_given_slots(optimizer: keras.optimizers.Optimizer) -> bool:
-    """Returns whether an update is known to leave the slots of all other variables alone."""
+    """Returns whether an update is known to touch only the slots of the variables passed to it."""
     is_plain = is_library_module(type(optimizer).__module__) and not inside(optimizer)
     return is_plain and not optimizer.use_ema and not wants_local(optimizer)

@@ -30,8 +30,8 @@ def hook_gradients(
 ) -> None:
     """Adds noise to each reduced gradient, after clipping; call it before the step is traced.
 
-    `noise(index, gradient, iterations)` must return the same on all replicas. `owner` is what
-    `owner_of_hook` returns.
+    `noise(index, gradient, iterations)` must return the same tensor on all replicas. `owner`
+    identifies who installed the hook, and `owner_of_hook` returns it.
     """
     for inner in leaves(optimizer):
         if not hasattr(inner, _step_method()):
@@ -83,7 +83,10 @@ def _hook(
 
 
 def _share() -> tf.Tensor | float:
-    """Returns the factor that lets a value, equal on all replicas, survive reduction unchanged."""
+    """Returns the factor by which each replica multiplies the noise that it adds before reduction.
+
+    The noise is equal on all replicas. With this factor, the reduced gradient contains it once.
+    """
     if not in_replica():
         return 1.0 / tf.distribute.get_strategy().num_replicas_in_sync
     # Accumulated gradients are already weighted.

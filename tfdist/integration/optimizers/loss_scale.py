@@ -20,11 +20,12 @@ from tfdist.step.components import Pairs
 class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
     """The base class of our loss scaling optimizers.
 
-    It extends Keras's `LossScaleOptimizer` and keeps its variables, so that `compile` adds no
-    second one and saved files stay compatible.
+    It extends Keras's `LossScaleOptimizer` and keeps the same variables. So `compile` does not wrap
+    it in a second `LossScaleOptimizer`, and saved files stay compatible.
 
     A subclass defines `scaled_step(gradients, variables, summed=...)`, which takes or skips a step
-    in each replica. It receives the replica's scaled gradients, or if `summed` the reduced ones.
+    in each replica. The method receives the gradients of the scaled loss: already reduced if
+    `summed` is true, and otherwise the replica's own.
     """
 
     if KERAS_3:
@@ -50,7 +51,10 @@ class BaseLossScaleOptimizer(KerasLossScaleOptimizer):
         return good_steps_of(self)
 
     def unscale(self, gradient: Gradient) -> Gradient:
-        """Divides a gradient by the loss scale, which Keras 2 has already done."""
+        """Divides a gradient by the loss scale; with Keras 2, returns the gradient unchanged.
+
+        Keras 2 has already divided it.
+        """
         if not KERAS_3:
             return gradient
         scale = self.scale_variable.read_value()
@@ -97,7 +101,10 @@ complete_loss_scale(BaseLossScaleOptimizer)
 def scale_around(
     optimizer: keras.optimizers.Optimizer, others: Iterable[keras.optimizers.Optimizer]
 ) -> tf.Variable | None:
-    """Returns the loss scale of the optimizer among `others` that wraps this one, or None."""
+    """Returns the loss scale of a `LossScaleOptimizer` in `others` that wraps `optimizer`.
+
+    It returns None if `others` has no such wrapper.
+    """
     for outer in others:
         if not isinstance(outer, KerasLossScaleOptimizer):
             continue

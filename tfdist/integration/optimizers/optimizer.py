@@ -68,7 +68,7 @@ class Optimizer(Slots, OptimizerBase, abc.ABC):
     def has_decoupled_decay(self) -> bool:
         """Whether tensorflow-addons' `DecoupledWeightDecayExtension` is mixed in.
 
-        The extension then owns `weight_decay`.
+        If so, the extension applies `weight_decay`, and this optimizer must not apply it again.
         """
         return hasattr(self, "_do_use_weight_decay")
 

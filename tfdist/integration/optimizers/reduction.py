@@ -1,11 +1,12 @@
-"""How an optimizer's replicas enter the exchange phase of the step.
+"""Passes the gradients of an optimizer's replicas to the step runner, which reduces them.
 
-Keras 3 calls `_all_reduce_sum_gradients` in each replica, just before the update. Its replacement
-calls `all_reduce_gradients`, whose `merge_call` pauses the replicas' threads and runs `_all_reduce`
-once for the rank, on the gradients of all its replicas. That calls `StepRunner.exchange`, and hands
-each replica a copy of the sums.
+Keras 3 calls `_all_reduce_sum_gradients` in each replica, just before the update. Our replacement
+of that method calls `all_reduce_gradients`, whose `merge_call` pauses the replicas' threads and
+runs `_all_reduce` once for the rank, on the gradients of all its replicas. `_all_reduce` calls
+`StepRunner.exchange`, and hands each replica a copy of the sums.
 
-The functions that reduce to owners serve sharded optimizers, where one rank updates each variable.
+With a sharded optimizer, only one rank updates each variable: the variable's owner. The functions
+that reduce to owners send the sum of a gradient to that rank only.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ def all_reduce_gradients(
 
     This is a collective: every replica must call it.
 
-    The variables tell a strategy that these are gradients.
+    `variables` are the weights that the gradients belong to. They let the strategy tell gradients
+    from other tensors that it reduces.
     """
     context = tf.distribute.get_replica_context()
     return list(context.merge_call(_all_reduce, args=(_pairs(gradients, variables),)))
@@ -73,7 +75,7 @@ def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[G
 
     This is a collective: every rank must call it, in cross-replica context.
 
-    In a custom training loop every rank updates all variables.
+    If the update is not sharded, as in a custom training loop, every rank gets all sums.
     """
     runner = runner_of(strategy)
     if current_call() is None or not runner.updater.is_partitioned:
@@ -83,7 +85,7 @@ def exchange_to_owners(strategy: tf.distribute.Strategy, pairs: Pairs) -> list[G
 
 
 class Clipped(list[Gradient]):
-    """Gradients that are reduced to their owners, and must not be clipped again."""
+    """Gradients that their owners have already reduced and clipped; do not clip them again."""
 
 
 def reduce_for_clipping(
@@ -94,8 +96,9 @@ def reduce_for_clipping(
 ) -> list[Gradient]:
     """Reduces gradients that must be clipped before `optimizer` applies them.
 
-    If their owners can clip them, which halves the traffic, the result is `Clipped`. Otherwise they
-    are only all-reduced.
+    If possible, each gradient is sent only to its owner and clipped there, which halves the
+    traffic. The result is then a `Clipped` list. Otherwise the gradients are all-reduced, and the
+    caller must still clip them.
 
     This is a collective: every replica must call it.
     """
@@ -154,7 +157,9 @@ def _pairs(gradients: Sequence[Gradient], variables: Sequence[tf.Variable]) -> P
     },
 )
 def patch_keras_3_optimizers(patch: Patch) -> None:
-    """Reduces gradients to their variables, as Keras 2 does, and clips them afterwards.
+    """Makes Keras 3 reduce gradients before it clips them.
+
+    As in Keras 2, the reduction is told which variable each gradient belongs to.
 
     It also makes accumulation work under a strategy (keras-team/keras#20582).
     """
@@ -246,7 +251,7 @@ def _clip_reduced(
     variables: list[keras.Variable],
     step: Callable[[list[Gradient]], None],
 ) -> None:
-    """Runs a step that starts by clipping; if the optimizer clips, it reduces first.
+    """Calls `step`, which clips and applies gradients; if the optimizer clips, reduces them first.
 
     Clipping is not linear: the sum of clipped gradients is not what one process would apply.
     """

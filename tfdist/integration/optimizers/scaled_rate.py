@@ -7,8 +7,9 @@ callbacks' hooks around a step   base                    base * factor, in a sep
 at any other time                base                    base
 ```
 
-Steps read the optimizer's own variable, so those that were traced earlier stay valid. A
-`LearningRateSchedule` has no variable, and is multiplied by one that is never saved.
+Steps read the optimizer's own rate variable, so steps that were traced earlier stay valid. A
+`LearningRateSchedule` has no such variable. Its value is multiplied by an extra variable, which
+holds the factor and is never saved.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ TOLERANCE = 1e-6  # the relative rounding error of a float32 variable
 
 
 class _RateInfo(Record):
-    """An object that leads to a scaled rate, since an optimizer does not know its model."""
+    """Attributes by which the `ScaledRate` is found, since an optimizer does not know its model."""
 
     scaled_rate = Field["ScaledRate | None"](None)
-    """On a model while it trains, and on the variable that is scaled."""
+    """Set on a model while it trains, and on the variable that is scaled."""
     rate_multiplier = Field["_Multiplier | None"](None)
-    """On an optimizer with a schedule."""
+    """Set on an optimizer whose learning rate is a schedule."""
 
 
 class ScaledRate(NotCopied):
@@ -75,7 +76,7 @@ class ScaledRate(NotCopied):
         _RateInfo.scaled_rate.put(self.variable, self)
 
     def detach(self, model: keras.Model) -> None:
-        """Makes the optimizer's rate its own again; call `release` first."""
+        """Disconnects this object from the model and the rate variable; call `release` first."""
         _RateInfo.scaled_rate.pop(model, None)
         if _rate_with(self.variable) is self:
             _RateInfo.scaled_rate.put(self.variable, self._outer)
@@ -103,7 +104,11 @@ class ScaledRate(NotCopied):
             write_number(self.variable, base * self.factor)
 
     def release(self) -> None:
-        """Puts the base back. If the rate was changed meanwhile, the base changes in proportion."""
+        """Puts the base rate back into the variable, undoing `apply`.
+
+        If other code has changed the scaled rate meanwhile, the base changes in proportion: halving
+        the scaled rate halves the base.
+        """
         if self._in_view is not None:
             base = _in_proportion(self.base, self._in_view, read_number(self._view))
             if base != self.base:
@@ -135,7 +140,7 @@ class ScaledRate(NotCopied):
             self._multiplier.updates_before_step = count_updates(self._optimizer)
 
     def view(self) -> tf.Variable:
-        """Returns a variable that holds the product, for a callback to read or assign.
+        """Returns a separate variable that holds base * factor, for a callback to read or assign.
 
         The optimizer's own variable must keep the base, since a batch hook may save the model.
         """
@@ -151,7 +156,7 @@ class ScaledRate(NotCopied):
 
 
 def _in_proportion(base: float, expected: float, actual: float) -> float:
-    """Returns the base after someone has changed the product from `expected` to `actual`."""
+    """Returns the new base after other code changed base * factor from `expected` to `actual`."""
     # Smaller numbers underflow in float32.
     if math.isclose(actual, expected, rel_tol=TOLERANCE, abs_tol=1e-37):
         return base
@@ -160,7 +165,10 @@ def _in_proportion(base: float, expected: float, actual: float) -> float:
 
 @contextlib.contextmanager
 def applying_rate(model: keras.Model, *, only_if_shown: bool = False) -> Iterator[None]:
-    """Gives updates between two steps, as when a pipeline drains, the last step's rate."""
+    """Applies the last step's factor within this context, for updates between two steps.
+
+    Such updates happen when a pipeline finishes the batches that are still in flight.
+    """
     rate = _RateInfo(model).scaled_rate
     with contextlib.ExitStack() as stack:
         if rate is not None and not rate.is_applied and (rate.is_shown or not only_if_shown):
@@ -170,13 +178,13 @@ def applying_rate(model: keras.Model, *, only_if_shown: bool = False) -> Iterato
 
 
 def release_rate(model: keras.Model) -> None:
-    """Puts the base back after a step that has raised, or has found the end of the data."""
+    """Restores the base rate after a step that has raised an error or run out of data."""
     if rate := _RateInfo(model).scaled_rate:
         rate.release()
 
 
 def allow_unused_rate(optimizer: keras.optimizers.Optimizer) -> None:
-    """Exempts a rank that updates no variable from `check_was_used`, which the others still run.
+    """Exempts a rank that updates no variable from `check_was_used`; other ranks still check.
 
     Keras 2 reads the rate only when it updates a variable.
     """
@@ -186,7 +194,10 @@ def allow_unused_rate(optimizer: keras.optimizers.Optimizer) -> None:
 
 
 class _Multiplier(NotCopied):
-    """The factor of a schedule. It outlives a `fit`, as traced steps do, and is 1 between steps."""
+    """The variable by which a schedule's value is multiplied; it is 1 between steps.
+
+    It outlives a `fit`, because the traced steps that read it do too.
+    """
 
     def __init__(self, strategy: tf.distribute.Strategy) -> None:
         with strategy.scope():
@@ -251,7 +262,7 @@ def _assign(variable: object, value: object, assign_base: Callable[[], None]) ->
     },
 )
 def patch_learning_rate(patch: Patch) -> None:
-    """Makes `optimizer.learning_rate` follow the table above."""
+    """Makes `optimizer.learning_rate` follow the table in this module's docstring."""
     original = keras.optimizers.Optimizer.learning_rate
 
     @tf.autograph.experimental.do_not_convert

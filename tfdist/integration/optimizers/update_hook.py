@@ -23,9 +23,9 @@ _UPDATES = ("_distributed_tf_update_step", "_distributed_apply_gradients_fn", "_
 def hook_updates(
     optimizer: keras.optimizers.Optimizer | None, *, reduces_to_owners: bool = True
 ) -> None:
-    """Hooks the optimizers that change variables, once.
+    """Installs the hook on each innermost optimizer that does not have it yet.
 
-    A custom training loop keeps all state on every rank.
+    In a custom training loop the hook runs the ordinary update, so every rank keeps all state.
     """
     if optimizer is None:
         return

@@ -9,7 +9,10 @@ from tfdist.integration.outside.primary import default_strategy, is_outside_step
 
 
 def undistributed_outside_steps(function: Callable[..., object]) -> Callable[..., object]:
-    """Wraps a function that TensorFlow or Keras 2 would refuse to run outside of replicas."""
+    """Wraps a function that TensorFlow or Keras 2 would refuse to run outside of replicas.
+
+    Outside of a distributed step, the wrapper hides the strategy while the function runs.
+    """
 
     @functools.wraps(function)
     def call(*args: object, **kwargs: object) -> object:

@@ -39,7 +39,11 @@ class _OptimizerInfo(Record):
 
 
 def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
-    """Applies gradients; outside of a step, to primary copies and with the strategy hidden."""
+    """Applies gradients, inside or outside of a distributed step.
+
+    Outside of a step, the optimizer runs with the strategy hidden. It updates the copy of each
+    variable on the first device, and the result is then copied to the other devices.
+    """
     optimizer, variables = update.optimizer, update.variables
     strategy = tf.distribute.get_strategy()
     if not tf.distribute.has_strategy():
@@ -115,9 +119,10 @@ def _check_supported(optimizer: keras.optimizers.Optimizer) -> None:
 def _check_replica_state(
     optimizer: keras.optimizers.Optimizer, strategy: tf.distribute.Strategy, *, is_in_step: bool
 ) -> None:
-    """Refuses an optimizer that holds back gradients both inside and outside of steps.
+    """Refuses an optimizer that keeps gradients, if it is used both in and outside of steps.
 
-    Inside, each replica holds one term of their sum; outside, each would hold the full sum.
+    Accumulation, for example, keeps gradients for a later update. Inside a step each replica keeps
+    only its own term of their sum, but outside each replica would keep the full sum.
     """
     if not group_of(strategy).global_world.has_other_replicas:
         return

@@ -1,4 +1,8 @@
-"""Runs code on the primary copies of variables, and mirrors its writes to the other copies."""
+"""Runs code on the primary copies of variables, and mirrors its writes to the other copies.
+
+A distributed variable has a copy on each device of the process. The primary copy is the one on the
+first device.
+"""
 
 import contextlib
 import contextvars
@@ -73,7 +77,7 @@ def is_on_primary() -> bool:
 
 
 def uses_primary_only(strategy: tf.distribute.Strategy) -> bool:
-    """Returns whether the caller must leave the copies of a strategy's other devices alone.
+    """Returns whether the caller may use only the primary copies of a strategy's variables.
 
     That holds within `on_primary`, and in a script's own XLA function, which runs on one device.
     """
@@ -135,7 +139,11 @@ def _patch_default_updates(patch: Patch) -> None:
 
 
 def mirror(variables: Sequence[tf.Variable]) -> None:
-    """Updates the other copies of distributed variables from the primary, as soon as possible."""
+    """Copies the primary's value to the other copies of each distributed variable.
+
+    If the caller may use only primary copies, the copying waits until `on_primary` ends or the XLA
+    function returns.
+    """
     if in_save_context():  # A SavedModel has one copy.
         return
     for variable in variables:
@@ -148,7 +156,10 @@ def mirror(variables: Sequence[tf.Variable]) -> None:
 
 @contextlib.contextmanager
 def mirroring(variables: Sequence[tf.Variable]) -> Iterator[None]:
-    """Surrounds the call of a function that uses only the primary copies of some variables."""
+    """Refreshes the primary copies of variables on entry, and mirrors them on exit.
+
+    Use it around the call of a function that uses only the primary copies.
+    """
     for variable in variables:
         if not in_save_context() and not uses_primary_only(variable.distribute_strategy):
             variable.refresh_primary()
@@ -165,7 +176,11 @@ def function_graph() -> tf.Graph:
 
 
 def _postponed() -> dict[int, tf.Variable]:
-    """Returns the variables to mirror after `on_primary`, or else after the traced function."""
+    """Returns the dictionary, by id, of the variables whose mirroring is postponed.
+
+    Within `on_primary`, they are mirrored when that context ends. Otherwise they are mirrored after
+    each call of the function that is being traced.
+    """
     pending = _pending.get()
     if pending is not None:
         return pending

@@ -1,6 +1,7 @@
 """Makes experiment trackers record a job once, from rank 0.
 
-A tracker's code still runs on every rank: it reads datasets, calls `predict` and saves models, and
-ranks that skipped that would shuffle differently or miss a collective. Only what the other ranks
-record is discarded. Start with `install.py`, which patches a tracker once the script imports it.
+A tracker's code still runs on every rank, because it reads datasets, calls `predict` and saves
+models. A rank that skipped this code would shuffle differently or miss a collective. So the other
+ranks run the code, and what they record is discarded. Start with `install.py`, which patches a
+tracker once the script imports it.
 """

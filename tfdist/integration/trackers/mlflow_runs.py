@@ -62,7 +62,10 @@ _REGISTRY_WRITES = ("copy_", "delete_", "rename_", "set_", "transition_", "updat
     },
 )
 def patch_mlflow(patch: Patch) -> None:
-    """Routes the calls of MLflow's tracking stores, and leaves its model registry to rank 0."""
+    """Sends this rank's MLflow runs to a temporary store, and skips its model registry changes.
+
+    It does nothing on rank 0.
+    """
     if is_rank_zero():
         # Rank 0 keeps its rank for as long as it lives, so it never needs the patch.
         return
@@ -83,8 +86,9 @@ class _TemporaryStore:
 
     Attributes:
         ids: The ids of its runs and models.
-        run_ids: Those of its runs.
-        copies: For each run that continues in the user's store, its id there.
+        run_ids: The ids of its runs only.
+        copies: Maps the id of a run here to the id of its copy in the user's store. A run is copied
+            when this rank takes over from a lost rank 0.
     """
 
     def __init__(self) -> None:
@@ -115,7 +119,7 @@ class _TemporaryStore:
         return getattr(self._files, method)(*args, **kwargs)
 
     def create(self, method: str, /, experiment_id: object, **kwargs: object) -> object:
-        """Creates a run or a model, in an experiment with the id of the user's."""
+        """Creates a run or a model here, under the same experiment id as in the user's store."""
         experiment = str(experiment_id or "0")
         if experiment not in self._experiment_ids:
             self.call("_create_experiment_with_id", experiment, experiment, None, None)
@@ -174,7 +178,10 @@ class _RoutedStore:
         return result
 
     def _continued(self, argument: object) -> object:
-        """Replaces the id of a temporary run by that of its copy in the user's store."""
+        """Replaces the id of a temporary run by the id of its copy in the user's store.
+
+        The copy is made on first use. Any other argument is returned unchanged.
+        """
         temporary = self._temporary
         if not isinstance(argument, str) or argument not in temporary.run_ids:
             return argument
@@ -193,7 +200,7 @@ class _RoutedStore:
 
 
 def _copy_run(run_id: str, temporary: _TemporaryStore, store: AbstractStore) -> str:
-    """Creates a run with all that this rank has logged so far, and returns its id."""
+    """Copies a temporary run's tags, parameters and metrics to `store`; returns the copy's id."""
     entities = importlib.import_module("mlflow.entities")
     run = cast("Run", temporary.call("get_run", run_id))
     state = random.getstate()  # as in `_create`
@@ -218,7 +225,10 @@ def _copy_run(run_id: str, temporary: _TemporaryStore, store: AbstractStore) -> 
 
 
 def _patch_model_registry(patch: Patch, temporary: _TemporaryStore) -> None:
-    """Skips changes of registered models. MLflow reads what it creates, so that gets a stand-in."""
+    """Makes ranks other than rank 0 skip changes to the model registry.
+
+    MLflow reads the result of creating a model or a version, so these calls return a stand-in.
+    """
     entities = importlib.import_module("mlflow.entities.model_registry")
     client = importlib.import_module("mlflow.tracking._model_registry.client").ModelRegistryClient
 
@@ -247,9 +257,11 @@ def _patch_model_registry(patch: Patch, temporary: _TemporaryStore) -> None:
 
 @contextlib.contextmanager
 def autolog_suspended() -> Iterator[None]:
-    """Takes MLflow's wrapper off `fit` while tfdist installs its own, and then puts it on top.
+    """Removes MLflow's wrapper of `fit` within this context, and puts it back afterwards.
 
-    Each call of `autolog` restores the `fit` that MLflow found, which would remove a later wrapper.
+    tfdist installs its own wrapper meanwhile, so MLflow's wrapper ends up outermost. The order
+    matters: each call of `autolog` restores the `fit` that MLflow first found, which would remove a
+    wrapper that was installed after MLflow's.
     """
     utils = sys.modules.get("mlflow.utils.autologging_utils")
     configs = getattr(utils, "AUTOLOGGING_INTEGRATIONS", {})

@@ -13,7 +13,7 @@ from tfdist.integration.rank_zero import is_rank_zero, rank_zero_only
     targets={"wandb": ["init"]},
 )
 def patch_wandb(patch: Patch) -> None:
-    """Gives other ranks a disabled run, which has the config and ignores what is logged."""
+    """Gives all ranks but rank 0 a disabled run, which keeps the config but records nothing."""
     wandb = importlib.import_module("wandb")
     init = wandb.init
 
@@ -44,7 +44,10 @@ def _requested_mode(arguments: dict[str, object]) -> object:
     },
 )
 def patch_wandb_callbacks(patch: Patch) -> None:
-    """Logs metrics and uploads checkpoints on rank 0. All ranks save, as sharding requires."""
+    """Makes W&B's callbacks log metrics and upload checkpoints on rank 0 only.
+
+    Every rank still saves the checkpoint, because saving sharded state needs all ranks.
+    """
     callbacks = importlib.import_module("wandb.integration.keras")
     for owner, name in (
         (callbacks.WandbMetricsLogger, "on_epoch_end"),

@@ -16,7 +16,8 @@ from tfdist.optimizers.kronecker.layer_taps import Use, weight_of
 class Block:
     """The block of a Dense layer, which computes s = W a at each location of a sample.
 
-    Locations are the middle axes of the input.
+    A location is a position along the middle axes of the input, such as a time step. A 2-D input
+    has one location per sample. The block consists of two factors:
 
     ```
     A = E[a a']     mean over samples, sum over the locations of a sample
@@ -25,7 +26,7 @@ class Block:
     g: the gradient of a sample's loss with respect to s
     ```
 
-    Both have a leading axis for channel groups, of size 1 for most layers.
+    A and G each have a leading axis for channel groups, of size 1 for most layers.
 
     Attributes:
         kernel: The index of the kernel among the optimizer's variables.
@@ -48,11 +49,17 @@ class Block:
         self.shapes = [groups, size, size], [groups, outputs // groups, outputs // groups]
 
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
-        """Returns the input matrix, (groups, locations, n), without the 1 for the bias."""
+        """Returns the input matrix, (groups, locations, n), without the 1 for the bias.
+
+        Each row is the input `a` at one location of one sample, and has n elements.
+        """
         return tf.reshape(inputs, [1, -1, inputs.shape[-1]])
 
     def by_group(self, values: tf.Tensor) -> tf.Tensor:
-        """Reshapes a channels-last kernel or gradient to (groups, locations, m)."""
+        """Reshapes a channels-last kernel or gradient to (groups, locations, m).
+
+        m is the number of output channels in a group.
+        """
         groups, size = self.shapes[1][:2]
         return tf.transpose(tf.reshape(values, [-1, groups, size]), [1, 0, 2])
 

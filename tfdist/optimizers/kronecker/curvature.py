@@ -37,7 +37,9 @@ class Curvature:
     shard_optimizer  on each layer's owner      the owner                    the owner
     ```
 
-    Each layer counts the steps in which it was used, since two heads of a model may alternate.
+    Each layer has two factors: A from its inputs, and G from its output gradients. A layer's owner
+    is the rank that updates its weights. Steps are counted separately for each layer, and only when
+    the layer is used, since two heads of a model may alternate.
     """
 
     def __init__(
@@ -70,7 +72,8 @@ class Curvature:
         """Updates the factors, and then the inverses, if they are due.
 
         Call it once per step, in cross-replica context. `indices` identifies the variables that
-        have gradients, and `every_steps` holds the intervals of the two updates.
+        have gradients. `every_steps` holds the number of steps between updates of the factors, and
+        between updates of the inverses.
 
         This is a collective: every rank must call it.
         """
@@ -155,6 +158,9 @@ class Curvature:
     def sum_products(self, distribution: tf.distribute.Strategy, value: tf.Tensor) -> tf.Tensor:
         """Sums the inner product over the ranks that preconditioned different layers.
 
+        `value` is the inner product from `precondition`. If every rank preconditions all layers,
+        `value` is returned unchanged.
+
         This is a collective: all these ranks must call it, in cross-replica context.
         """
         if self.staged is None and not _updater(distribution).is_partitioned:
@@ -214,9 +220,10 @@ class Curvature:
         uses: Uses,
         loss_scale: tf.Tensor,
     ) -> list[tf.Tensor]:
-        """Returns the three sums of each layer over all replicas, followed by the sample count.
+        """Returns three sums over all replicas for each layer, followed by the sample count.
 
-        If a layer has an owner, other ranks may not receive its sums.
+        The sums are the terms of A, the terms of G, and the number of locations (see `Block.sums`).
+        If a layer has an owner, other ranks may not receive that layer's sums.
 
         This is a collective: every rank must call it.
         """
@@ -405,8 +412,8 @@ def fold(matrices: tf.Tensor) -> tf.Tensor:
     | Q' R |     P, with a row of zeros below  +  R, with a row of zeros above
     ```
 
-    An odd n is padded with a row and a column of zeros. Small matrices and diagonals are returned
-    unchanged.
+    A matrix of odd size is padded with a row and a column of zeros. Small matrices and diagonals
+    are returned unchanged.
     """
     if not _is_worth_folding(matrices.shape):
         return matrices
@@ -420,7 +427,7 @@ def fold(matrices: tf.Tensor) -> tf.Tensor:
 
 
 def unfold(folded: tf.Tensor, shape: Sequence[int]) -> tf.Tensor:
-    """Returns the inverse of `fold`, given the original shape."""
+    """Undoes `fold`: returns the symmetric matrices, given their original shape."""
     if not _is_worth_folding(shape):
         return folded
     half = folded.shape[-1]

@@ -60,7 +60,11 @@ def patch_layer_calls(patch: Patch) -> None:
 
 
 def record_uses(reader: keras.optimizers.Optimizer) -> None:
-    """Records layer uses while `reader` lives: of all layers, until `layers_of` narrows them."""
+    """Records the calls of layers for as long as the optimizer `reader` exists.
+
+    At first all supported layers are recorded. `layers_of` later narrows that to the layers which
+    the optimizer trains.
+    """
     _unbuilt_readers.add(reader)
     patch_layer_calls()
 

@@ -1,4 +1,4 @@
-"""K-FAC's side of a pipeline."""
+"""What a pipeline needs from K-FAC to sum its curvature factors over microbatches."""
 
 import contextlib
 from collections.abc import Collection, Iterator, Sequence
@@ -12,7 +12,7 @@ from tfdist.step.factor_sums import FactorSums, LayerCalls
 
 
 class MicrobatchFactors:
-    """Implements `Factors`."""
+    """Implements `tfdist.step.factor_sums.Factors`, which documents the methods."""
 
     def __init__(self, curvature: Curvature, every_steps: int) -> None:
         self._curvature = curvature
@@ -58,5 +58,9 @@ class MicrobatchFactors:
 
 
 def _is_per_sample(indices: tf.Tensor) -> bool:
-    """Returns False for position indices; a stage is traced with an unknown batch size."""
+    """Returns whether an embedding's indices belong to samples; False for position indices.
+
+    A pipeline stage is traced with an unknown batch size, so the indices of samples have an unknown
+    first dimension.
+    """
     return indices.shape[0] is None and indices.op.type != "Range"
