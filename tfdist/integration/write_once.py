@@ -227,7 +227,10 @@ def _digest(text: str) -> str:
 # Registered before any strategy exists, so it runs after this rank has waited for the others.
 @atexit.register
 def remove_receipts() -> None:
-    """Removes this rank's receipts, when no other rank will ask for them."""
+    """Removes all receipts that this rank has opened.
+
+    It does not check whether another rank still needs one, so call it only after all have saved.
+    """
     while _receipts:
         with contextlib.suppress(OSError):
             _receipts.pop().unlink()

@@ -182,7 +182,10 @@ def _are_alike(one: list[list[float]], other: list[list[float]]) -> bool:
 
 
 def _project(samples: object) -> np.ndarray:
-    """Returns random projections of each sample, from evenly spaced values."""
+    """Returns a few random projections of each sample.
+
+    Of a large sample, only every n-th value is used, so that at most `_MAX_VALUES` remain.
+    """
     array = _as_numbers(samples)
     rows = array.reshape(len(array), array[:1].size)
     values = rows[:, :: 1 + rows.shape[1] // _MAX_VALUES].real.astype(np.float64)
