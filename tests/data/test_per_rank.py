@@ -144,3 +144,58 @@ def check_the_same_data_on_all_ranks_is_refused(strategy):
     model = counting_model(tfdist.HierarchicalStrategy(check_input="off"))
     model.fit(by(POLICY.OFF, samples(EYE)), shuffle=False, verbose=0)
     np.testing.assert_allclose(times_seen(model), 2.0)
+
+
+def from_function(strategy, dataset):
+    return strategy.distribute_datasets_from_function(lambda context: dataset)
+
+
+def generated(rows):
+    """The pipeline is the same for any rows, and so are the labels."""
+    signature = tf.TensorSpec([SAMPLES]), tf.TensorSpec([1], tf.int32)
+    pairs = [(row, [99 + number % 2]) for number, row in enumerate(rows)]
+    return Dataset.from_generator(lambda: iter(pairs), output_signature=signature).batch(4)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_function_that_does_not_shard_is_refused():
+    os.chdir(os.environ["TMPDIR"])
+    strategy = tfdist.HierarchicalStrategy()
+    with refused(UnsupportedError, ranks=2, same="pipeline"):
+        from_function(strategy, samples(EYE).shuffle(4))
+
+    def augment(number, _):
+        return tf.random.uniform([3], seed=strategy.rank), tf.argmax(number)
+
+    records = tf.data.TFRecordDataset(files()).map(decode).map(augment).batch(4)
+    with refused(UnsupportedError, same="first batch"):
+        next(iter(from_function(strategy, records)))
+    with refused(UnsupportedError, same="first batch"):
+        counting_model(strategy).fit(
+            from_function(strategy, generated(EYE)), steps_per_epoch=2, shuffle=False, verbose=0
+        )
+    next(iter(from_function(tfdist.HierarchicalStrategy(check_input="off"), samples(EYE))))
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_function_may_give_constant_data_or_shard_out_of_sight():
+    strategy = tfdist.HierarchicalStrategy()
+    own = EYE[strategy.rank :: 2]
+    offset = tf.Variable(float(strategy.rank))
+
+    def look_up(index):
+        return tf.numpy_function(lambda index: own[index], [index], tf.float32, stateful=False)
+
+    ragged = tf.ragged.constant([[strategy.rank], [2, 3]])
+    for dataset in (
+        samples(own),
+        samples(np.ones_like(EYE)),
+        Dataset.from_tensors((EYE, EYE)).repeat().prefetch(1),
+        Dataset.range(8).map(lambda _: EYE[0]).batch(4),
+        generated(own),
+        Dataset.range(8).map(look_up).batch(4),
+        samples(EYE).map(lambda x, y: (x + offset, y)),
+        Dataset.from_tensor_slices((ragged, [0, 1])).batch(2),
+        tf.function(lambda: samples(own), autograph=False)(),
+    ):
+        next(iter(from_function(strategy, dataset)))

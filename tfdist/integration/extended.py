@@ -167,10 +167,12 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         context = tf.distribute.InputContext(
             self._world.size, self._world.rank, self._world.num_replicas
         )
+        strategy = self._container_strategy()
         with tf.device("CPU:0"), creating_shards():
-            return RankDataset(
-                PerRankInput(dataset_fn(context), self.group), self._container_strategy()
+            source = PerRankInput.of_function(
+                dataset_fn(context), self.group, checks=strategy.check_input != "off"
             )
+            return RankDataset(source, strategy)
 
     def _experimental_distribute_values_from_function(
         self, value_fn: Callable[..., object]

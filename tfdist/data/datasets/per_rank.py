@@ -26,6 +26,7 @@ from tfdist.data.batch_source import BatchSource, Elements
 from tfdist.data.batches import local_batch_size, take_shard
 from tfdist.data.checks.facts import checksum_of_pipeline, facts_of
 from tfdist.data.checks.fingerprint import accumulate, fingerprint_of
+from tfdist.data.checks.function_data import BatchCheck, check_function_data, is_common
 from tfdist.data.datasets.fast_map import fast_scan
 from tfdist.data.datasets.rebuild import on_element
 from tfdist.data.datasets.rewrites import with_own_caches
@@ -57,7 +58,23 @@ class PerRankInput(BatchSource):
         self._dataset = dataset
         self._group = group
         self._num_local = group.world.num_local
-        self._may_be_common = False
+        self._batch_check: BatchCheck | None = None
+
+    @classmethod
+    def of_function(
+        cls, dataset: tf.data.Dataset, group: ProcessGroup, *, checks: bool
+    ) -> PerRankInput:
+        """Creates the source for a dataset of `distribute_datasets_from_function`.
+
+        This is a collective: every rank must call it.
+        """
+        source = cls(dataset, group)
+        # In a graph, the arguments of a pipeline have no values to compare.
+        if checks and tf.executing_eagerly() and group.size > 1:
+            source._batch_check = group.run_setup(
+                lambda: check_function_data(dataset, group), default=None
+            )
+        return source
 
     @classmethod
     def by_policy(
@@ -92,13 +109,14 @@ class PerRankInput(BatchSource):
         if count != 1:
             rank_dataset = rank_dataset.flat_map(on_element(split, rank_dataset))
         source = cls(rank_dataset, group)
-        source._may_be_common = may_be_common
+        if may_be_common:
+            source._batch_check = functools.partial(check_own_batch, group=group, cause=_OFF)
         return source
 
     def check_shards(self, shards: Sequence[object]) -> None:
-        if self._may_be_common:
-            self._may_be_common = False
-            check_own_batch(shards, self._group, _OFF)
+        check, self._batch_check = self._batch_check, None
+        if check is not None:
+            check(shards)
 
     @property
     def dataset(self) -> tf.data.Dataset:
@@ -184,7 +202,7 @@ def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) ->
         pipelines may still yield different data if they have parts that cannot be inspected, or if
         they read files that differ between hosts.
     """
-    if not _is_common(checksum_of_pipeline(dataset), group):
+    if not is_common(checksum_of_pipeline(dataset), group):
         return False
     if calls_stateful_python(dataset) or any(map(_may_load, sources(dataset))):
         return True
@@ -194,7 +212,7 @@ def check_own_data(dataset: tf.data.Dataset, group: ProcessGroup, cause: str) ->
 def check_own_batch(batch: object, group: ProcessGroup, cause: str) -> None:
     """Refuses a first batch that is the same on all ranks. This is a collective."""
     # Equal labels suffice, since random augmentation would hide that the images are the same.
-    if _is_common(int(fingerprint_of(batch, "all")), group):
+    if is_common(int(fingerprint_of(batch, "all")), group):
         raise _common_data_error(cause)
 
 
@@ -202,11 +220,6 @@ def _may_load(source: tf.data.Dataset) -> bool:
     outputs = [output for op in operations(source) for output in op.outputs]
     parts = (*tf.nest.flatten(source.element_spec), *outputs)
     return holds_datasets(source) or any(getattr(one, "dtype", None) == tf.string for one in parts)
-
-
-def _is_common(checksum: int, group: ProcessGroup) -> bool:
-    checksums = group.all_gather_stacked(np.array(checksum), "compare the ranks' data")
-    return len(checksums) > 1 and len(set(checksums.tolist())) == 1
 
 
 def _common_data_error(cause: str) -> UnsupportedError:
