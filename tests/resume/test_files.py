@@ -4,6 +4,8 @@ import os
 import pathlib
 import sys
 import time
+import warnings
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import keras
@@ -15,7 +17,7 @@ import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist._compat.keras_version import KERAS_3
-from tfdist.errors import ArgumentTypeError, CheckpointError
+from tfdist.errors import ArgumentTypeError, CheckpointError, UnsupportedError
 from tfdist.integration import saving
 from tfdist.strategy.run_folder import folder_name
 
@@ -67,6 +69,79 @@ def test_hosts_that_share_a_disk_write_once():
     strategy = tfdist.distribute()
     with mock.patch.object(tfdist.Topology, "num_hosts", 2):
         check_each_writer(strategy)
+
+
+def untrained():
+    return keras.Sequential([keras.Input((4,)), keras.layers.Dense(4)])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 uploads a finished file")
+@on_ranks(Layout(3, 1, "mpi"))
+def test_ranks_take_turns_at_a_url():
+    """TensorFlow's file system in memory stands for a bucket, and shows what each rank wrote."""
+    strategy = tfdist.distribute()
+    model = untrained()
+    get_config = model.get_config
+
+    def slowly():
+        os.mkdir("busy")  # fails while another rank writes
+        time.sleep(0.3)
+        os.rmdir("busy")
+        return get_config()
+
+    def writers(name):
+        found = strategy.all_gather_object(tf.io.gfile.exists(f"ram://{name}"))
+        return np.flatnonzero(found).tolist()
+
+    with mock.patch.object(saving, "_PRIVATE_SCHEMES", ()):
+        with mock.patch.object(type(model), "get_config", side_effect=slowly):
+            model.save("ram://all.keras")
+            assert strategy.is_chief or not os.path.exists("busy")
+            assert writers("all.keras") == [0, 1]
+            for rank in (0, 2):
+                if strategy.rank == rank:
+                    model.save(f"ram://{rank}.keras")
+                assert writers(f"{rank}.keras") == [rank]
+
+        model.export(f"ram://export{strategy.rank}", verbose=False)
+        assert tf.io.gfile.exists(f"ram://export{strategy.rank}/variables/variables.index")
+        if not strategy.is_chief:
+            with ThreadPoolExecutor() as pool, refused(UnsupportedError, url="ram://late.keras"):
+                pool.submit(model.save, "ram://late.keras").result()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 uploads a finished file")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_sharded_weights_are_saved_to_a_url_and_then_to_a_disk():
+    strategy = tfdist.distribute(shard_weights=True, fusion_bytes=0)
+    model = trained()
+    with mock.patch.object(saving, "_PRIVATE_SCHEMES", ()):
+        model.save("ram://model.keras")
+    model.save("model.keras")
+    assert all(strategy.all_gather_object(tf.io.gfile.exists("ram://model.keras")))
+    assert os.path.exists("model.keras")
+
+
+@pytest.mark.every_stack
+@on_ranks(Layout(2, 1, "mpi"))
+def test_only_rank_0_may_ask_whether_to_overwrite():
+    strategy = tfdist.distribute()
+    model = untrained()
+    for name in ("model.keras", "model.h5"):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # of the legacy format
+            if strategy.is_chief:
+                with mock.patch.object(
+                    saving, "write_and_move", wraps=saving.write_and_move
+                ) as move:
+                    model.save(name, overwrite=False)
+                assert move.called
+            strategy.all_gather_object(None)
+            if not strategy.is_chief:
+                with refused(UnsupportedError, path=name, rank=1):
+                    model.save(name, overwrite=False)
 
 
 @pytest.mark.every_stack

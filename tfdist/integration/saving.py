@@ -16,13 +16,14 @@ import tensorflow as tf
 from tensorflow.python.checkpoint import checkpoint, checkpoint_management
 from tensorflow.python.saved_model import save as saved_model
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, keras_module
 from tfdist._compat.locations import downloader, model_writers
 from tfdist._compat.patches import Patch, patch
 from tfdist._compat.variables import all_variables, is_variable, unwrap
 from tfdist.comm.backends.control_plane import ControlPlane
 from tfdist.comm.process_group import is_ours
-from tfdist.integration.write_once import write_once
+from tfdist.errors import UnsupportedError
+from tfdist.integration.write_once import write_in_turn, write_once
 from tfdist.state.storage import sync
 from tfdist.step.runner import runner_of
 
@@ -43,6 +44,7 @@ _is_writing = contextvars.ContextVar("tfdist_is_writing", default=False)
         "keras.src.saving.legacy.hdf5_format": ["save_model_to_hdf5"],
         "keras.src.saving.legacy.save": ["save_weights"],
         "keras.src.saving.legacy.saved_model.save": ["save"],
+        "keras.src.utils.io_utils": ["ask_to_proceed_with_overwrite"],
         "keras.Model": ["export"],
         "tensorflow.python.saved_model.save": ["save_and_return_nodes"],
     },
@@ -63,6 +65,28 @@ def patch_model_saving(patch: Patch) -> None:
         return (export if kind in (None, "tf_saved_model") else export_file)(model, *args, **kwargs)
 
     patch.set(keras.Model, "export", export_in_any_format)
+    prompts = keras_module("src.utils.io_utils")
+    ask = prompts.ask_to_proceed_with_overwrite
+
+    @functools.wraps(ask)
+    def ask_on_chief(filepath: object) -> object:
+        _check_can_ask(filepath)
+        return ask(filepath)
+
+    patch.set(prompts, "ask_to_proceed_with_overwrite", ask_on_chief)
+
+
+def _check_can_ask(path: object) -> None:
+    """Raises on a rank that cannot ask whether to overwrite a file."""
+    for control in _controls:
+        if control.rank:
+            raise UnsupportedError(
+                "With `overwrite=False`, Keras asks before it replaces this file, which another "
+                "rank may just have written. Only rank 0 can ask: save under "
+                "`if strategy.is_chief`, or omit `overwrite`.",
+                path=str(path),
+                rank=control.rank,
+            )
 
 
 @patch(
@@ -150,7 +174,8 @@ def _on_chief(change: Callable[..., None]) -> Callable[..., None]:
 
 
 def _is_left_to_chief(path: object) -> bool:
-    return is_remote(path) and any(control.rank for control in _controls)
+    # The checkpoint within a model's files is written by the rank that writes those.
+    return is_remote(path) and not _is_writing.get() and any(control.rank for control in _controls)
 
 
 @functools.cache
@@ -182,10 +207,21 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
         if not is_ours(getattr(model, "distribute_strategy", None)):
             return write(model, filepath, *args, **kwargs)
         with gathered_optimizer_state(model):
-            may_prompt = False in (kwargs.get("overwrite"), *args[:1])
-            if may_prompt or not is_local(filepath):
+            filepath = _without_file_scheme(filepath)
+            if is_remote(filepath):
+                _write_to_url(
+                    model.distribute_strategy,
+                    str(filepath),
+                    lambda: write(model, filepath, *args, **kwargs),
+                )
+                return None
+            if not is_local(filepath):
                 return write(model, filepath, *args, **kwargs)
             path = str(filepath)
+            may_prompt = False in (kwargs.get("overwrite"), *args[:1])
+            if may_prompt and any(map(os.path.exists, (path, f"{path}.index"))):
+                _check_can_ask(path)
+                return write(model, filepath, *args, **kwargs)
             # Other arguments, such as signatures, are objects whose text differs between ranks.
             call = [one for one in (*args, *kwargs.values()) if isinstance(one, str | int | float)]
             write_once(
@@ -205,7 +241,10 @@ def _atomic(write: Callable[..., object]) -> Callable[..., object]:
 def _atomic_saved_model(save: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(save)
     def save_and_rename(obj: object, export_dir: str, *args: object, **kwargs: object) -> object:
-        if _is_writing.get() or not is_local(export_dir):
+        if _is_writing.get():
+            return save(obj, export_dir, *args, **kwargs)
+        export_dir = _without_file_scheme(export_dir)
+        if not (is_local(export_dir) or is_remote(export_dir)):
             return save(obj, export_dir, *args, **kwargs)
         is_trackable = isinstance(obj, tf.__internal__.tracking.Trackable)
         parts = tf.train.TrackableView(obj).descendants() if is_trackable else ()
@@ -214,6 +253,9 @@ def _atomic_saved_model(save: Callable[..., object]) -> Callable[..., object]:
         strategy = next(filter(is_ours, (*strategies, tf.distribute.get_strategy())), None)
         if strategy is None:
             return save(obj, export_dir, *args, **kwargs)
+        if is_remote(export_dir):
+            _write_to_url(strategy, str(export_dir), lambda: save(obj, export_dir, *args, **kwargs))
+            return [], {}
         path = os.path.abspath(export_dir)
         write_once(
             strategy,
@@ -225,6 +267,22 @@ def _atomic_saved_model(save: Callable[..., object]) -> Callable[..., object]:
         return [], {}  # only Keras 2 reads the saved nodes, and it is writing already
 
     return save_and_rename
+
+
+def _without_file_scheme(path: str) -> str:
+    is_file_url = isinstance(path, str) and path.startswith("file:///")
+    return path.removeprefix("file://") if is_file_url else path
+
+
+def _write_to_url(strategy: tf.distribute.Strategy, url: str, write: Callable[[], object]) -> None:
+    if _is_writing.get():  # it is this rank's turn already
+        write()
+        return
+    token = _is_writing.set(True)
+    try:
+        write_in_turn(strategy, url, write)
+    finally:
+        _is_writing.reset(token)
 
 
 def gathered_optimizer_state(model: keras.Model) -> contextlib.AbstractContextManager[None]:

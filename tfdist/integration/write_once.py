@@ -7,6 +7,8 @@ just written the same. Ranks wait for that receipt in one of two ways:
 - A rank that has all values waits for the receipt's lock.
 - A rank that has only shards must keep sending them to the writer, so it waits in a barrier. It
   does so only if all ranks are saving.
+
+A URL has neither locks nor atomic renaming, so ranks take turns there; see `write_in_turn`.
 """
 
 from __future__ import annotations
@@ -28,17 +30,21 @@ from typing import TextIO, TypeAlias
 import numpy as np
 import tensorflow as tf
 
+from tfdist._compat.calls import current_call
 from tfdist._compat.variables import first_copy
 from tfdist.cluster.world import World
 from tfdist.comm.coordinator import Coordinator
 from tfdist.comm.process_group import is_ours
+from tfdist.errors import UnsupportedError
 from tfdist.state.checksums import checksums_of_values
 from tfdist.state.chunks import view_of
 from tfdist.state.placement import Owned, placement_of, REPLICATED
+from tfdist.step.runner import runner_of
 
 Write: TypeAlias = Callable[[], Sequence[pathlib.Path]]
 """Saves something, and returns its files."""
 _WAIT = "wait for the rank that saves a model"
+_URL = "URL "  # begins the announcements of `write_in_turn`
 _receipts: set[pathlib.Path] = set()
 
 
@@ -87,6 +93,39 @@ def write_once(
                 write()
 
 
+def write_in_turn(strategy: tf.distribute.Strategy, url: str, write: Callable[[], object]) -> None:
+    """Calls `write` while no other rank writes to the URL, or waits for a rank that does so.
+
+    Rank 0 writes at once, since it often saves alone. Any other rank waits until each rank is
+    either here or in a barrier, and so not writing. It cannot tell whether rank 0 has saved too, so
+    the first of the waiting ranks writes in any case.
+
+    Raises:
+        UnsupportedError: If this rank would have to wait, and the others might never arrive.
+    """
+    world = strategy.extended.group.global_world
+    if world.rank == 0:
+        write()
+        return
+    is_out_of_step = runner_of(strategy).sync.has_local_steps and current_call() is not None
+    is_main = threading.current_thread() is threading.main_thread()
+    if world.is_elastic or is_out_of_step or not is_main:
+        raise UnsupportedError(
+            "Ranks that save to a URL must take turns, and cannot do so in an elastic job, during "
+            "`fit` with a `sync` policy, or outside the main thread. Save under "
+            "`if strategy.is_chief`, or to a local path.",
+            url=url,
+            rank=world.rank,
+        )
+    target = _URL + _digest(url.rstrip("/"))
+    targets = strategy._coordinator.announce(target)
+    try:
+        if targets.index(target) == world.rank:
+            write()
+    finally:
+        strategy._coordinator.announce(f"{_URL}written")
+
+
 def _value_of(variable: tf.Variable) -> tf.Tensor | np.ndarray:
     """Reads a variable; if its first copy has the value, then in place, on its own device."""
     is_aggregated = variable.synchronization == tf.VariableSynchronization.ON_READ
@@ -109,7 +148,10 @@ def _write_together(
     coordinator: Coordinator, world: World, target: str, receipt: _Receipt, write: Write
 ) -> bool:
     """Has the first rank with each target write; returns False unless all ranks are saving."""
-    announcements = coordinator.announce(f"{secrets.token_hex(8)} {target}")
+    own = f"{secrets.token_hex(8)} {target}"
+    announcements = coordinator.announce(own)
+    while any(other.startswith(_URL) for other in announcements):  # they have yet to get here
+        announcements = coordinator.announce(own)
     if not all(announcements):
         return False
     # Shards have one value in the whole job, so the first rank's random token identifies it.
