@@ -45,8 +45,8 @@ def temporary_folder(tmp_path_factory, monkeypatch):
     [
         (variables.tfjob, {}, (HOSTS,)),
         (variables.tfjob, POD, (HOSTS,)),
-        (variables.tfjob, SLURM, (HOME, HOSTS)),
-        (variables.srun, {}, (HOME, HOSTS)),
+        (variables.tfjob, SLURM, (HOME,)),
+        (variables.srun, {}, (HOME,)),
         (variables.sagemaker, {}, (HOSTS,)),
         (variables.skypilot, POD, (HOSTS,)),
         (variables.generic, {}, (HOME,)),
@@ -130,9 +130,11 @@ def test_without_a_home_one_machine_uses_its_temporary_folder(unusable_home):
     assert key == temporary_key()
 
 
-def test_without_a_home_slurm_admits_its_hosts_and_says_so(unusable_home, caplog):
-    assert find_key(*job(variables.srun, HOME=unusable_home)) == ""
-    assert KEY in caplog.text
+@pytest.mark.parametrize("platform", [variables.srun, variables.tfjob])
+def test_without_a_home_a_job_under_slurm_is_refused(platform, unusable_home):
+    with refused(LaunchError, key_file=...) as caught:
+        find_key(*job(platform, HOME=unusable_home, **SLURM))
+    assert KEY in str(caught.value)
 
 
 def test_without_a_home_or_a_list_of_hosts_a_job_is_refused(unusable_home):

@@ -5,15 +5,12 @@ for the weakest method. Processes that decide differently refuse each other.
 """
 
 import enum
-import logging
 from collections.abc import Mapping
 
 from tfdist.cluster.key_file import home_key, temporary_key
 from tfdist.cluster.launch import KEY, Launch, secret
 from tfdist.cluster.variables import is_loopback
 from tfdist.errors import LaunchError
-
-_log = logging.getLogger(__name__)
 
 TRUSTED_NETWORK = "trusted-network"
 """The value of TFDIST_KEY that declares the network trusted: a key that everybody knows."""
@@ -46,7 +43,7 @@ def choose_methods(launch: Launch, environ: Mapping[str, str]) -> tuple[Method, 
     Example:
         >>> launch = Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=("a:2222", "b:2222"))
         >>> [method.name for method in choose_methods(launch, {"SLURM_JOB_ID": "7"})]
-        ['HOME_KEY', 'LISTED_HOST']
+        ['HOME_KEY']
     """
     if secret(environ):
         return (Method.GIVEN_KEY,)
@@ -55,7 +52,7 @@ def choose_methods(launch: Launch, environ: Mapping[str, str]) -> tuple[Method, 
         return (Method.HOME_KEY, Method.TEMPORARY_KEY)
     if _is_on_slurm(launch, environ):
         # Other users log in to the same hosts, and their homes are usually shared.
-        return (Method.HOME_KEY, Method.LISTED_HOST) if hosts else (Method.HOME_KEY,)
+        return (Method.HOME_KEY,)
     if hosts:
         return (Method.LISTED_HOST,)
     return () if _is_on_kubernetes(launch, environ) else (Method.HOME_KEY,)
@@ -72,12 +69,6 @@ def find_key(launch: Launch, environ: Mapping[str, str]) -> str:
         if method is Method.GIVEN_KEY:
             return secret(environ)
         if method is Method.LISTED_HOST:
-            if problems and launch.rank == 0:
-                _log.warning(
-                    "There is no key file (%s), so this job admits every user of its hosts. %s",
-                    problems[0],
-                    how_to_set_key(launch, environ),
-                )
             return ""
         try:
             return home_key(environ) if method is Method.HOME_KEY else temporary_key()
