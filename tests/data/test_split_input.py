@@ -357,6 +357,13 @@ def test_python_draws_for_each_sample_after_a_fallback():
     assert "Despite" in strategy.explain_input(data)
     fit(counting_model(), data).assert_independent_draws()
 
+    # Because of this cache every rank runs the generator, so Python's generators must stay equal.
+    generated = Dataset.from_generator(
+        lambda: range(24), output_signature=tf.TensorSpec([], tf.int64)
+    )
+    data = generated.shuffle(24).cache().map(augment).batch(4)
+    fit(counting_model(), data).assert_independent_draws()
+
 
 class Slow(Photos):
     def __getitem__(self, index):

@@ -22,7 +22,13 @@ from tfdist._compat.inputs import py_dataset_class
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature
-from tfdist.data.analysis.chain import calls_stateful_python, kind_of, read_chain, sources
+from tfdist.data.analysis.chain import (
+    calls_stateful_python,
+    kind_of,
+    operations,
+    read_chain,
+    sources,
+)
 from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.batch_source import BatchSource
 from tfdist.data.causes import Reason, Unsent
@@ -176,15 +182,31 @@ def global_input(
     dataset: tf.data.Dataset, facts: Facts, strategy: tf.distribute.Strategy
 ) -> GlobalInput:
     """Returns the source of a dataset that every rank iterates."""
+    maps_all = _cannot_seed_shards(dataset, facts)
+    if maps_all:  # tf.data would call the function in parallel, and ranks would draw in any order
+        options = tf.data.Options()
+        options.experimental_optimization.map_parallelization = False
+        dataset = dataset.with_options(options)
     return GlobalInput(
         dataset,
         group_of(strategy).world,
         reads_ahead=facts.num_ranks == 1 or not forbids_reading_ahead(current_call()),
-        shards_maps=facts.policy != "DATA",
+        shards_maps=facts.policy != "DATA" and not maps_all,
         check=strategy.check_input,
         is_whole=facts.needs_global_batches,
         global_randomness=facts.global_randomness,
     )
+
+
+def _cannot_seed_shards(dataset: tf.data.Dataset, facts: Facts) -> bool:
+    """Returns whether Python code under `shard_input` would augment the shards of all ranks alike.
+
+    Stateful code that every rank runs may shuffle with Python's generators, so they stay equal. A
+    function with `stateful=False` then draws other numbers for each sample only if it sees all.
+    """
+    if not (facts.shard_input and facts.num_ranks > 1 and calls_stateful_python(dataset)):
+        return False
+    return any(op.type == "PyFuncStateless" for one in sources(dataset) for op in operations(one))
 
 
 def _rewritten(dataset: tf.data.Dataset, strategy: tf.distribute.Strategy) -> tf.data.Dataset:

@@ -24,7 +24,6 @@ from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.data.analysis.chain import (
     calls_python,
-    calls_stateful_python,
     operations,
     reads_tfrecord_files,
     without_read_ahead,
@@ -169,9 +168,6 @@ def _augments_by_rank(dataset: RankDataset, call: Call) -> bool:
     if not is_asked or not isinstance(source, GlobalInput) or source.world.size == 1:
         return False
     # After a fallback, a function with `stateful=False` still maps only this rank's samples.
+    # It never does beside stateful Python code, which needs equal generators: see `global_input`.
     own = [part.node.dataset for part in source.plan.walk() if part.scope == "local"]
-    if not any("PyFunc" in op.type for part in own for op in operations(part)):
-        return False
-    # Stateful Python code that all ranks run may shuffle with these generators, so they must stay
-    # equal.
-    return not calls_stateful_python(source.common_dataset)
+    return any("PyFunc" in op.type for part in own for op in operations(part))
