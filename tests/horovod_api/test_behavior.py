@@ -17,7 +17,13 @@ from tests.horovod_api import parts
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
-from tfdist.errors import CompilationError, RankMismatchError, UnsupportedError, UsageError
+from tfdist.errors import (
+    CheckpointError,
+    CompilationError,
+    RankMismatchError,
+    UnsupportedError,
+    UsageError,
+)
 
 TWO = Layout(2, 1, "tensorflow")
 
@@ -323,15 +329,29 @@ def test_what_is_missing_is_refused_by_name(initialized):
 
 
 @pytest.mark.skipif(not hasattr(keras, "ops"), reason="Keras 2 restores the optimizer")
-def test_a_model_from_an_h5_file_trains_on_with_a_warning(initialized, tmp_path, caplog):
+def test_a_model_from_an_h5_file_keeps_the_state_of_its_optimizer(initialized, tmp_path):
+    import h5py
+
+    path = tmp_path / "model.h5"
     model = parts.network(0)
     model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam()), "mean_squared_error")
+    model.save(path)
+    assert int(hvd_keras.load_model(path).optimizer.iterations) == 0
+
     model.fit(*parts.samples(0), verbose=0)
-    model.save(tmp_path / "model.h5")
-    loaded = hvd_keras.load_model(tmp_path / "model.h5")
-    loaded.fit(*parts.samples(0), verbose=0)
-    assert loaded.history.history["loss"] < model.history.history["loss"]
-    assert "starts anew" in caplog.text
+    model.save(path)
+    loaded = hvd_keras.load_model(path)
+    for one in (model, loaded):
+        one.fit(*parts.samples(0), shuffle=False, verbose=0)
+    for ours, expected in zip(loaded.get_weights(), model.get_weights(), strict=True):
+        np.testing.assert_allclose(ours, expected, atol=1e-6)
+    assert int(loaded.optimizer.iterations) == int(model.optimizer.iterations)
+
+    with h5py.File(path, "r+") as file:  # Keras 2 does not save the learning rate
+        attributes = file["optimizer_weights"].attrs
+        attributes["weight_names"] = np.delete(attributes["weight_names"], 1)
+    with refused(CheckpointError, path=str(path)):
+        hvd_keras.load_model(path)
 
 
 @pytest.mark.every_stack

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterable, Mapping
 
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist.errors import CheckpointError
 from tfdist.horovod import collectives
 from tfdist.horovod.gradients import GradientReducer
 from tfdist.horovod.optimizer import distribute, distributed_copy
@@ -16,7 +16,6 @@ from tfdist.horovod.options import Average, Compression, Compressor, ReduceOp
 from tfdist.horovod.process_set import check_process_set, global_process_set
 
 __all__ = ["DistributedOptimizer", "allgather", "allreduce", "broadcast", "load_model"]
-_log = logging.getLogger(__name__)
 
 
 def DistributedOptimizer(  # noqa: N802
@@ -89,6 +88,9 @@ def load_model(
         custom_objects: Your other classes and functions, by name.
         compression: As for `DistributedOptimizer`.
         legacy_opts: Has no effect: the file says which optimizer it has.
+
+    Raises:
+        CheckpointError: If the state in an `.h5` file does not fit the optimizer.
     """
     classes: dict[str, object] = {cls.__name__: cls for cls in custom_optimizers or ()}
     model = keras.models.load_model(filepath, custom_objects={**classes, **(custom_objects or {})})
@@ -97,14 +99,35 @@ def load_model(
         return model
     # Keras 3 builds the optimizer of such a file for no variables, and `fit` would fail.
     if getattr(optimizer, "built", False) and not optimizer._trainable_variables:
-        _log.warning(
-            "Keras 3 cannot restore the optimizer's state from %s, so it starts anew. Save "
-            "checkpoints as .keras instead of .h5.",
-            filepath,
-        )
         model.optimizer = type(optimizer).from_config(optimizer.get_config())
+        _restore_from_h5(model, os.fspath(filepath))
     distribute(model.optimizer, GradientReducer(compression))
     return model
+
+
+def _restore_from_h5(model: keras.Model, path: str) -> None:
+    """Gives a model's new optimizer the state in an `.h5` file, which Keras 3 only writes."""
+    import h5py
+
+    with tf.io.gfile.GFile(path, "rb") as stream, h5py.File(stream, "r") as file:
+        group = file.get("optimizer_weights")
+        values = [] if group is None else [group[name][()] for name in group.attrs["weight_names"]]
+    if not values:
+        return
+    optimizer = model.optimizer
+    if len(values) > len(optimizer.variables):  # else it was saved before its first update
+        optimizer.build(model.trainable_variables)
+    if [value.shape for value in values] != [tuple(one.shape) for one in optimizer.variables]:
+        raise CheckpointError(
+            "The optimizer's state in this file does not fit its optimizer, as when Keras 2 has "
+            "saved it. To go on with a new optimizer, use `keras.models.load_model(path, "
+            "compile=False)`, and compile the model. Save checkpoints as .keras instead of .h5.",
+            path=path,
+            saved_variables=len(values),
+            optimizer_variables=len(optimizer.variables),
+        )
+    for variable, value in zip(optimizer.variables, values, strict=True):
+        variable.assign(value)
 
 
 def allreduce(
