@@ -203,6 +203,33 @@ def test_what_cannot_be_recomputed_is_refused(create, strategy):
         differentiate(tf.ones((2, 2)))
 
 
+class Scaled(keras.layers.Layer):
+    def __init__(self, counts):
+        super().__init__(name="scaled")
+        self.counts = counts
+        self.scale = tf.Variable(1.0, trainable=False)
+
+    def call(self, x):
+        if self.counts:
+            self.scale.assign_add(1.0)
+        return x * self.scale
+
+
+@on_ranks(Layout(1, 1), Layout(1, 2))
+def test_a_plain_variable_may_be_read_but_not_assigned():
+    tfdist.distribute()
+
+    def fit(counts):
+        with keras.RematScope("full"):
+            model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(4), Scaled(counts)])
+        model.compile("sgd", "mse")
+        model.fit(TARGETS[:, 0], TARGETS[:, 1], verbose=0)
+
+    fit(counts=False)
+    with refused(UnsupportedError, rematerialized="scaled"):
+        fit(counts=True)
+
+
 @pytest.mark.slow
 def test_keras_needs_the_patch_in_exactly_the_patched_versions():
     def fails():

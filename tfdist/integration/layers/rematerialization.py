@@ -23,6 +23,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.attached import Field, Record
 from tfdist.errors import UnsupportedError
 from tfdist.graph.traversal import with_nested
+from tfdist.graph.writes import find_writes
 from tfdist.spmd.effects import is_random, is_stateful
 
 _Structure = TypeVar("_Structure")
@@ -94,6 +95,7 @@ class _Call:
         self._arguments = args, kwargs
         self._inherited = _read_inherited()
         self._earlier_values: dict[int, tuple[keras.Variable, tf.Tensor]] = {}
+        self._owner = getattr(function, "__self__", function)
         self._has_run = False
         self._result: object = None
 
@@ -150,15 +152,35 @@ class _Call:
         for op in with_nested(_operations_since(version, outputs)):
             if op.type == "RngReadAndSkip" or (is_random(op.type) and is_stateful(op)):
                 raise self._refusal("draws from `tf.random` instead of `keras.random`")
+        if _assigns_plain_variable(self._owner, version):
+            raise self._refusal("assigns a `tf.Variable` that `add_weight` has not created")
         return outputs
 
     def _refusal(self, reason: str) -> UnsupportedError:
-        owner = getattr(self._function, "__self__", self._function)
+        owner = self._owner
         return UnsupportedError(
             f"Recomputing this layer or function would give wrong gradients, since it {reason}. "
             "Leave it out, as with RematScope(mode='list_of_layers').",
             rematerialized=getattr(owner, "name", None) or getattr(owner, "__name__", repr(owner)),
         )
+
+
+def _assigns_plain_variable(layer: object, version: int) -> bool:
+    """Returns whether operations after a graph's version write a `tf.Variable` that a layer holds.
+
+    A `StatelessScope` discards only assignments to Keras's variables. Other variables do not count,
+    since collectives and other replicas may write theirs in between.
+    """
+    if tf.executing_eagerly() or not isinstance(layer, keras.Layer):
+        return False
+    held = tf.train.TrackableView(layer).descendants()
+    variables = [part for part in held if isinstance(part, tf.Variable)]
+    if not variables:
+        return False
+    copies = [one for variable in variables for one in getattr(variable, "values", [variable])]
+    handles = {id(one.handle) for one in copies}
+    added = [op for op in tf.compat.v1.get_default_graph().get_operations() if op._id > version]
+    return any(id(write.handle) in handles for write in find_writes(added))
 
 
 def _is_in_stateless_call() -> bool:
