@@ -47,11 +47,12 @@ def test_run_joins_the_job_around_it_unless_told_otherwise(platform):
     assert separate["environ"][INDEPENDENT] == "0"
 
 
-def test_run_with_hosts_warns_on_all_nodes_but_the_first():
-    for rank in range(2):
-        runner = CliRunner(env=generic(LOOPBACK_HOSTS, rank, 23456))
-        result = runner.invoke(app, ["run", "--dry-run", "-H", "localhost:2", "train.py"])
-        assert ("a separate job" in result.output) == (rank == 1)
+def test_run_with_hosts_is_refused_on_all_nodes_but_the_first():
+    result = CliRunner(env=NODE).invoke(app, ["run", "--dry-run", "-H", "localhost:2", "train.py"])
+    assert result.exit_code == 2
+    assert INDEPENDENT in result.output
+    for environ in (generic(LOOPBACK_HOSTS, 0, 23456), NODE | {INDEPENDENT: "1"}):
+        assert planned(environ, "-H", "localhost:2")["processes"] == 2
 
 
 @pytest.mark.parametrize(("given", "missing"), [("RANK", "MASTER_ADDR"), ("NODE_RANK", "RANK")])

@@ -131,18 +131,19 @@ def node_rank_environ(
     }
 
 
-def duplicate_job_warning(environ: Mapping[str, str]) -> str:
-    """Returns a warning for a command with hosts that every node seems to run; else ""."""
+def check_is_head_node(environ: Mapping[str, str]) -> None:
+    """Refuses a command with hosts on any but the first node of the job around it."""
     try:
         node = read_node(environ)
     except TfdistError:  # a job with hosts needs no platform
-        return ""
-    if node is None or node.rank == 0:
-        return ""
-    return (
-        f"WARNING: each node of {node} that runs this command starts a separate job. Run it on one "
-        "node only, or omit the hosts."
-    )
+        return
+    if node is not None and node.rank != 0:
+        raise InvalidArgumentError(
+            f"Each node of {node} that runs this command with hosts would start a separate job. "
+            "Run it on the first node only, or omit the hosts. For a separate job from this node, "
+            f"set {INDEPENDENT}=1.",
+            node_rank=node.rank,
+        )
 
 
 def without_outer_launcher(environ: Mapping[str, str], launcher: str) -> dict[str, str]:

@@ -30,7 +30,7 @@ from tfdist.cli.follow import follow
 from tfdist.cli.host_pool import first_hosts
 from tfdist.cli.hosts import are_same_hosts, load_hostfile, read_hosts
 from tfdist.cli.node import (
-    duplicate_job_warning,
+    check_is_head_node,
     isolating_variables,
     read_node,
     resolve_node,
@@ -185,6 +185,8 @@ def run(
             grace_period,
             exports=read_exports(exports, os.environ),
         )
+        if job.hosts:
+            check_is_head_node(os.environ)
         # A platform may run this command on each of its nodes, which then form one job.
         node = None if job.hosts else read_node(os.environ, job.size)
         node_variables: dict[str, str] = {}
@@ -239,9 +241,6 @@ def _print_json(job: Job, launcher: str, start: list[str], variables: dict[str, 
 def _print_warnings(job: Job, launcher: str) -> None:
     for remark in remarks(job, launcher, _read_script(job)):
         typer.echo(remark, err=True)
-    warning = duplicate_job_warning(os.environ) if job.hosts else ""
-    if warning:
-        typer.echo(warning, err=True)
 
 
 def _launcher_environ(job: Job, launcher: str, variables: dict[str, str]) -> dict[str, str]:
