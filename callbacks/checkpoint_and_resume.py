@@ -232,7 +232,9 @@ class CheckpointAndResume(ControlCallback):
         directory = str(self.directory)
         shuffles = self._shuffles = ShuffleState(running_fit())
         order = self._order = InputOrder(running_fit(), directory)
-        identity = self._identity = RunIdentity(running_fit(), directory, self._script)
+        identity = self._identity = RunIdentity(
+            running_fit(), directory, self._script, order.batch_size
+        )
         self._writer.keeps_epoch = order.may_not_repeat
         self._ema = EmaWeights(self.model)
         self._surround_other_callbacks(shuffles)

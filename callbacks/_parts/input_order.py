@@ -68,6 +68,12 @@ class InputOrder:
         return {"input_shares": self._shares, "order": order}
 
     @property
+    def batch_size(self) -> int | None:
+        """The batch size that `fit` or its dataset declares."""
+        size: int | None = self._fixed["batch_size"]
+        return size
+
+    @property
     def may_not_repeat(self) -> bool:
         """Whether a restart may need the checkpoint from the start of the epoch."""
         return self._shares is not None or not self._is_repeatable(self._call.arguments["epochs"])

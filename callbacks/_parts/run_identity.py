@@ -7,7 +7,7 @@ import os
 import secrets
 import shlex
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import tensorflow as tf
 
@@ -17,6 +17,7 @@ from tfdist.cluster.settings import changes
 from tfdist.data.checks.summary import difference, has_arrays, Part, summarize
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
+from tfdist.integration.fit.loop import fit_callbacks
 from tfdist.state import job_seeds
 from tfdist.state.checkpoint_file import About
 from tfdist.step.runner import runner_of
@@ -26,7 +27,12 @@ _ANOTHER_FIT = (
     "directory of its own. To continue that run on purpose, pass allow_changes=True."
 )
 _VERSION = f"{tf.__version__} {getattr(keras, '__version__', '')}"
-_MODEL_SETTINGS = ("layers", "loss")
+_MODEL_SETTINGS = ("layers", "loss", "loss_weights")
+_FIT_SETTINGS = ("class_weight", "shuffle")
+_CALLBACKS = "callbacks that steer training"
+# All ranks need them, but the weights of a finished run do not depend on them.
+_OBSERVERS = ("CheckpointAndResume", "NoiseScaleMonitor", "TerminateOnNaN")
+_DEFAULT_BATCH_SIZE = 32  # of Keras
 
 
 @dataclasses.dataclass
@@ -48,8 +54,12 @@ _earlier_fits: dict[tuple[str, str], _Fit] = {}
 class RunIdentity:
     """The run of a `fit`: a random id, which resuming keeps, with its data and its seeds."""
 
-    def __init__(self, call: Call, directory: str, settings: dict[str, object]) -> None:
+    def __init__(
+        self, call: Call, directory: str, settings: dict[str, object], batch_size: int | None
+    ) -> None:
         self._call = call
+        self._batch_size = batch_size
+        self._is_first_fit = False  # of this process in this run; unknown on a joining worker
         self._directory = directory
         self._id = secrets.token_hex(6)
         model = call.model
@@ -61,8 +71,13 @@ class RunIdentity:
 
     def describe(self) -> About:
         """Returns what a checkpoint stores."""
-        seeds = job_seeds.first_seeds()
-        return {"id": self._id, "data": self._data, "seeds": seeds, "versions": _VERSION}
+        return {
+            "id": self._id,
+            "data": self._data,
+            "seeds": job_seeds.first_seeds(),
+            "versions": _VERSION,
+            "is_first_fit": self._is_first_fit,
+        }
 
     def check(self, about: About, *, is_over: bool) -> None:
         """Raises `CheckpointError` unless a checkpoint is this run's.
@@ -86,8 +101,8 @@ class RunIdentity:
             )
         if earlier is not None:
             self._check_continues(earlier, is_over=is_over)
-        elif is_over:
-            self._check_same_training(about)
+        if is_over:
+            self._check_same_training(about, compares_model=earlier is None)
 
     def _difference_of_data(self, about: About) -> str:
         saved = about.get("run", {}).get("data")
@@ -112,15 +127,25 @@ class RunIdentity:
             message = _ANOTHER_FIT.format("has finished, so this one would train nothing")
             raise CheckpointError(message, directory=self._directory)
 
-    def _check_same_training(self, about: About) -> None:
+    def _check_same_training(self, about: About, *, compares_model: bool) -> None:
         """Refuses to pass off the weights of a finished run as those of an edited script."""
         if about.get("run", {}).get("versions") != _VERSION:
             return  # the configs of layers differ between versions
-        # A script may scale its learning rate by the number of ranks.
+        # A script may scale its learning rate, batch size and schedules by the number of ranks.
         has_same_size = about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
         names = (*_MODEL_SETTINGS, "optimizer") if has_same_size else _MODEL_SETTINGS
-        changed = changes(about.get("script", self._fit.settings), self._fit.settings)
-        if changed := [change for change in changed if change.startswith(names)]:
+        saved = about.get("script", self._fit.settings)
+        then, now = (
+            _selected(settings, names if compares_model else ())
+            for settings in (saved, self._fit.settings)
+        )
+        if not self._may_be_of_later_fit(about):
+            saved_size = about.get("order", {}).get("batch_size", self._batch_size)
+            then["fit"] = _fit_settings(saved, saved_size, has_same_size=has_same_size)
+            now["fit"] = _fit_settings(
+                self._fit.settings, self._batch_size, has_same_size=has_same_size
+            )
+        if changed := changes(then, now):
             raise CheckpointError(
                 "These checkpoints are from a finished run with other settings, so nothing would "
                 "be trained with the present ones. To start over, delete them or use another "
@@ -129,10 +154,16 @@ class RunIdentity:
                 changes=changed,
             )
 
+    def _may_be_of_later_fit(self, about: About) -> bool:
+        """Returns whether the script may go on to a `fit` with more epochs and other arguments."""
+        is_beyond = (about["place"]["epoch"], about["place"]["step"]) > (self._fit.epochs, 0)
+        return is_beyond and not about["run"].get("is_first_fit")
+
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""
         if about is not None:
             self._id = _id_of(about)
+        self._is_first_fit = self._key(self._id) not in _earlier_fits
         _earlier_fits[self._key(self._id)] = self._fit
 
     def finish(self) -> None:
@@ -160,6 +191,31 @@ def seeds_advice(directory: str, about: About) -> str:
         f"{job_seeds.VARIABLE}={shlex.quote(directory)} in its environment, which repeats the "
         "random numbers of that run."
     )
+
+
+def _fit_settings(script: About, batch_size: int | None, *, has_same_size: bool) -> About:
+    """Returns the arguments of `fit` that decide the weights, from a script's settings."""
+    arguments = script.get("fit", {})
+    settings = _selected(arguments, _FIT_SETTINGS)
+    if not has_same_size:
+        return settings
+    savers = [
+        type(callback).__name__ for callback in fit_callbacks() if hasattr(callback, "save_now")
+    ]
+    return settings | {
+        "batch_size": batch_size or _DEFAULT_BATCH_SIZE,
+        "steps_per_epoch": arguments.get("steps_per_epoch"),
+        "callbacks": [
+            callback
+            for callback in arguments.get(_CALLBACKS, ())
+            if (callback["class"] if isinstance(callback, dict) else callback)
+            not in (*_OBSERVERS, *savers)
+        ],
+    }
+
+
+def _selected(settings: About, names: Iterable[str]) -> About:
+    return {name: settings.get(name) for name in names}
 
 
 def _id_of(about: About) -> str:

@@ -11,7 +11,7 @@ from tests.support.errors import refused
 from tests.support.restarts import in_one_process
 from tests.support.training import some_data
 from tfdist._compat.inputs import py_dataset_class
-from tfdist.callbacks import CheckpointAndResume
+from tfdist.callbacks import CheckpointAndResume, LearningRateWarmup
 from tfdist.data.checks.summary import difference, summarize
 from tfdist.errors import CheckpointError
 
@@ -196,3 +196,51 @@ def test_a_script_that_calls_fit_for_each_epoch_resumes(tmp_path):
 def test_a_script_that_retries_after_an_error_resumes(tmp_path):
     with in_one_process():
         assert crashed(tmp_path, 3, [(1, 2)], list)[1].epoch == [1, 2]
+
+
+def fit_with(folder, model=None, *, others=(), keep=2, **arguments):
+    arguments = other_data() | {"epochs": 2, "verbose": 0} | arguments
+    callbacks = [CheckpointAndResume(folder, keep=keep), *others]
+    return (model or model_of(sgd)).fit(**arguments, callbacks=callbacks).epoch
+
+
+def test_a_finished_run_is_refused_with_other_arguments_of_fit(tmp_path):
+    fit_with(tmp_path)
+    with refused(CheckpointError, changes=["fit.batch_size was 12, is 6"]):
+        fit_with(tmp_path, batch_size=6)
+    for edit in (
+        {"batch_size": 6, "epochs": 1},
+        {"x": slices(some_data(seed=1)).batch(6), "y": None, "batch_size": None},
+        {"steps_per_epoch": 2},
+        {"class_weight": {0: 2.0}},
+        {"others": [LearningRateWarmup(1)]},
+    ):
+        with refused(CheckpointError, changes=...):
+            fit_with(tmp_path, **edit)
+    assert fit_with(tmp_path, keep=3, others=[keras.callbacks.TerminateOnNaN()]) == []
+    assert fit_with(tmp_path, batch_size=6, epochs=3) == [2]
+
+
+@pytest.mark.slow
+def test_many_harmless_changes_do_not_hide_another(tmp_path):
+    def model(loss):
+        model = model_of(sgd)
+        model.compile(model.optimizer, loss)
+        return model
+
+    fit_with(tmp_path, model("mse"), others=[keras.callbacks.TerminateOnNaN() for _ in range(9)])
+    with refused(CheckpointError, changes=["loss was 'mse', is 'mae'"]):
+        fit_with(tmp_path, model("mae"))
+
+
+@pytest.mark.slow
+def test_a_script_may_continue_its_run_with_other_arguments(tmp_path):
+    @in_one_process()
+    def script(later_size):
+        model = model_of(sgd)
+        first = fit_with(tmp_path, model, epochs=1)
+        return first + fit_with(tmp_path, model, initial_epoch=1, batch_size=later_size)
+
+    assert [script(24), script(24)] == [[0, 1], []]
+    with refused(CheckpointError, changes=["fit.batch_size was 24, is 6"]):
+        script(6)
