@@ -14,7 +14,7 @@ import tensorflow as tf
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
 from tfdist.cluster.settings import changes
-from tfdist.data.checks.summary import difference, has_arrays, Part, summarize
+from tfdist.data.checks.summary import difference, has_arrays, Part, summarize, summarize_validation
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks
@@ -68,12 +68,14 @@ class RunIdentity:
         )
         # Now, since a `PyDataset` may choose other samples after each epoch.
         self._data = self._summarize()
+        self._validation = self._summarize_validation()
 
     def describe(self) -> About:
         """Returns what a checkpoint stores."""
         return {
             "id": self._id,
             "data": self._data,
+            "validation": self._validation,
             "seeds": job_seeds.first_seeds(),
             "versions": _VERSION,
             "is_first_fit": self._is_first_fit,
@@ -105,12 +107,16 @@ class RunIdentity:
             self._check_same_training(about, compares_model=earlier is None)
 
     def _difference_of_data(self, about: About) -> str:
-        saved = about.get("run", {}).get("data")
-        if saved is None or self._data is None:
-            return ""
-        if differing := difference(saved, self._data, in_order=bool(about["place"]["read"])):
-            return differing
-        if not has_arrays(saved) and job_seeds.has_other_draws(about["run"]["seeds"]):
+        run = about.get("run", {})
+        saved = run.get("data")
+        if saved is not None and self._data is not None:
+            differing = difference(saved, self._data, in_order=bool(about["place"]["read"]))
+            if differing or has_arrays(saved):
+                return differing
+        if run.get("validation") and self._validation:
+            if differing := difference(run["validation"], self._validation, in_order=False):
+                return f"in the validation data, {differing}"
+        if job_seeds.has_other_draws(run.get("seeds", "")):
             return "the input cannot be compared, and NumPy has drawn other numbers before `fit`"
         return ""
 
@@ -180,6 +186,14 @@ class RunIdentity:
         if is_own or not runner.group.global_world.may_be_chief:
             return None
         return summarize(arguments)
+
+    def _summarize_validation(self) -> list[Part]:
+        """Returns what shows the split if the training data does not."""
+        data = self._call.arguments.get("validation_data")
+        world = runner_of(self._call.model.distribute_strategy).group.global_world
+        if has_arrays(self._data or ()) or is_per_rank(data) or not world.may_be_chief:
+            return []
+        return summarize_validation(data)
 
 
 def seeds_advice(directory: str, about: About) -> str:

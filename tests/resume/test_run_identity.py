@@ -1,5 +1,7 @@
 """A checkpoint of other data, or of another `fit`, is never resumed silently."""
 
+from unittest import mock
+
 import keras
 import numpy as np
 import pandas as pd
@@ -14,6 +16,7 @@ from tfdist._compat.inputs import py_dataset_class
 from tfdist.callbacks import CheckpointAndResume, LearningRateWarmup
 from tfdist.data.checks.summary import difference, summarize
 from tfdist.errors import CheckpointError
+from tfdist.state import job_seeds
 
 RANDOM = np.random.default_rng(0)
 X = RANDOM.normal(size=(5000, 8, 8)).astype("float32")
@@ -244,3 +247,34 @@ def test_a_script_may_continue_its_run_with_other_arguments(tmp_path):
     assert [script(24), script(24)] == [[0, 1], []]
     with refused(CheckpointError, changes=["fit.batch_size was 24, is 6"]):
         script(6)
+
+
+def own_data():
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    data = slices(some_data()).batch(12).with_options(options)
+    return {"x": data, "y": None, "batch_size": None}
+
+
+@pytest.mark.slow
+def test_validation_data_shows_the_split_of_input_that_cannot_be_compared(tmp_path):
+    fit_with(tmp_path, **own_data(), epochs=1, validation_data=some_data(seed=2))
+    difference = "in the validation data, the array of shape (48, 6) has other values"
+    with refused(CheckpointError, difference=difference):
+        fit_with(tmp_path, **own_data(), validation_data=some_data(seed=3))
+    assert fit_with(tmp_path, **own_data(), validation_data=some_data(seed=2)) == [1]
+
+
+@pytest.mark.slow
+def test_per_rank_data_is_refused_after_other_unseeded_draws(tmp_path):
+    def start(entropy, epochs):
+        model = model_of(sgd)
+        np.random.set_bit_generator(np.random.MT19937(entropy))  # as in a new process
+        with mock.patch.object(job_seeds, "_starts", [job_seeds._Start(job_seeds.own_seeds())]):
+            np.random.permutation(48)
+            return fit_with(tmp_path, model, **own_data(), epochs=epochs)
+
+    start(1, 1)
+    with refused(CheckpointError, difference=...):
+        start(2, 2)
+    assert start(1, 2) == [1]

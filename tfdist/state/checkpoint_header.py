@@ -48,10 +48,11 @@ def _dict_of(form: _Form) -> _Form:
     return lambda value: isinstance(value, dict) and all(map(form, value.values()))
 
 
-def _record(forms: Mapping[str, _Form]) -> _Form:
+def _record(forms: Mapping[str, _Form], **if_present: _Form) -> _Form:
     return lambda value: (
         isinstance(value, dict)
         and all(key in value and form(value[key]) for key, form in forms.items())
+        and all(form(value[key]) for key, form in if_present.items() if key in value)
     )
 
 
@@ -136,7 +137,10 @@ _PART = _record(
         "files": _list_of(_COUNT),
     }
 )
-_RUN = _record({"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))})
+_RUN = _record(
+    {"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))},
+    validation=_list_of(_PART),
+)
 _ORDER = _record(
     {
         "batch_size": _optional(_COUNT),

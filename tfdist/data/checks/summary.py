@@ -78,6 +78,13 @@ def summarize(arguments: Mapping[str, object]) -> list[Part]:
     return arrays
 
 
+def summarize_validation(data: object) -> list[Part]:
+    """Summarizes the samples of `validation_data`, but not how many batches they are read in."""
+    inputs = data if isinstance(data, tuple | list) else [data]
+    parts = summarize(dict(zip(("x", "y"), inputs, strict=False)))
+    return [part for part in parts if has_arrays([part])]
+
+
 def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) -> str:
     """Describes the first difference between two summaries; empty if there is none."""
     names = [[part["name"] for part in parts] for parts in (saved, own)]
