@@ -257,7 +257,7 @@ class CheckpointAndResume(ControlCallback):
 
         def check_run() -> None:
             identity.check(checkpoint.about, is_over=is_over(checkpoint.about))
-            order.check_seeds(checkpoint.about)
+            order.check_seeds(checkpoint.about, is_over=is_over(checkpoint.about))
 
         if not self.allow_changes:
             from_chief(runner.group, check_run)

@@ -30,8 +30,10 @@ from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import skip_to
 from tfdist.state.checkpoint_file import About
 from tfdist.state.checkpoint_reader import from_chief
+from tfdist.state.checkpoint_writer import all_gather_json
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
+from tfdist.step.runner import runner_of
 
 _COMPARED_SAMPLES = 32
 _ROUNDING = 1e-4
@@ -39,7 +41,10 @@ ALLOW = "To continue although some samples are repeated and others missed, pass 
 
 
 class InputOrder:
-    """What decides the order of the training data, besides its samples."""
+    """What decides the order of the training data, besides its samples.
+
+    With per-rank data, creating it is a collective.
+    """
 
     def __init__(self, call: Call, directory: str) -> None:
         self._call = call
@@ -48,6 +53,7 @@ class InputOrder:
         self._kind = kind_of_input(self._x)
         self._iterator: object = None
         self._generators: np.ndarray | None = None  # when the pass began
+        self._per_rank = self._gather_per_rank()
 
     def before_step(self) -> None:
         """Notes the random generators if a pass over Python input begins."""
@@ -60,7 +66,7 @@ class InputOrder:
 
     def describe(self, position: TrainingPosition) -> About:
         """Returns what a checkpoint stores."""
-        order = {**self._fixed, "generators": None, "last_batch": None}
+        order = {**self._fixed, "generators": None, "last_batch": None, "per_rank": self._per_rank}
         order["is_repeatable"] = self._is_repeatable(position.epoch)
         if position.read and self._generators is not None:
             order["generators"] = base64.b64encode(self._generators.tobytes()).decode()
@@ -76,7 +82,8 @@ class InputOrder:
     @property
     def may_not_repeat(self) -> bool:
         """Whether a restart may need the checkpoint from the start of the epoch."""
-        return self._shares is not None or not self._is_repeatable(self._call.arguments["epochs"])
+        depends_on_ranks = self._shares is not None or bool(self._per_rank)
+        return depends_on_ranks or not self._is_repeatable(self._call.arguments["epochs"])
 
     def why_not_repeatable(self, about: About) -> str:
         """Returns why no seed would let this job continue a checkpoint's pass; empty if none is."""
@@ -88,18 +95,25 @@ class InputOrder:
         if is_older or (about["format"] < 6 and self._has_groups_of_readers):
             return "the version of tfdist that wrote it read this input in another order"
         order = about.get("order", self._fixed)
-        if order["batch_size"] != self._fixed["batch_size"]:
+        per_rank = order.get("per_rank", self._per_rank)
+        has_other_ranks = bool(self._per_rank) and about["ranks"] != len(self._per_rank)
+        if has_other_ranks or _column(per_rank, "devices") != _column(self._per_rank, "devices"):
+            return "the data is per rank, and the ranks or their devices have changed"
+        has_other_sizes = _column(per_rank, "batch_size") != _column(self._per_rank, "batch_size")
+        if has_other_sizes or order["batch_size"] != self._fixed["batch_size"]:
             return "the batch size has changed"
         if not (order.get("is_repeatable", True) and self._is_repeatable(about["place"]["epoch"])):
             return "the data is shuffled before `tfdist.distribute()`, or without that call"
         return ""
 
-    def check_seeds(self, about: About) -> None:
+    def check_seeds(self, about: About, *, is_over: bool) -> None:
         """Raises `CheckpointError` if a checkpoint's pass was shuffled with other seeds."""
-        if (
-            about["place"]["read"]
-            and about.get("order", self._fixed)["seeds"] != self._fixed["seeds"]
-        ):
+        if not about["place"]["read"]:
+            return
+        order = about.get("order", self._fixed)
+        per_rank = self._per_rank if is_over else order.get("per_rank", self._per_rank)
+        differs_on_a_rank = _column(per_rank, "seeds") != _column(self._per_rank, "seeds")
+        if differs_on_a_rank or order["seeds"] != self._fixed["seeds"]:
             raise self._other_order(about, "the seeds of `shuffle` differ")
 
     def skip(self, position: TrainingPosition, about: About, *, checks: bool) -> bool:
@@ -174,15 +188,32 @@ class InputOrder:
     @functools.cached_property
     def _fixed(self) -> About:
         is_dataset = self._kind is Kind.DATASET and not is_per_rank(self._x)
-        shuffles = shuffles_of(self._x) if is_dataset else []
-        seeds = sorted([int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles)
+        seeds = _seeds_of(self._x) if is_dataset else []
         size = static_batch_size(self._x) if is_dataset else self._call.arguments.get("batch_size")
         return {"batch_size": size and int(size), "seeds": seeds}
+
+    def _gather_per_rank(self) -> list[About]:
+        """Returns what decides the order of each rank's own data; empty if there is none."""
+        data = self._call.epochs.distributed_dataset
+        runner = runner_of(self._call.model.distribute_strategy)
+        # Federated clients repeat their round if the ranks have changed.
+        if not (isinstance(data, RankDataset) and data.is_per_rank) or runner.sync.has_client_data:
+            return []
+        dataset = self._x if self._kind is Kind.DATASET else data._source.undecoded
+        own = {
+            "devices": runner.group.world.num_local,
+            "batch_size": static_batch_size(dataset),
+            "seeds": _seeds_of(dataset),
+        }
+        if runner.group.size == 1:
+            return [own]
+        return all_gather_json(runner.group, own, "compare the order of per-rank data")
 
     def _is_repeatable(self, epoch: int) -> bool:
         """Returns whether a restart with the same seeds gets the order of an epoch's pass."""
         arguments = self._call.arguments
-        if [0, 0] in self._fixed["seeds"]:  # TensorFlow then takes them from the system
+        # TensorFlow takes such seeds from the system.
+        if any([0, 0] in order["seeds"] for order in (self._fixed, *self._per_rank)):
             return False
         if isinstance(self._call.epochs.distributed_dataset, RankDataset):
             return True
@@ -212,6 +243,14 @@ class InputOrder:
     def _draws_by_pass(self) -> bool:
         data = self._call.epochs.distributed_dataset
         return isinstance(data, RankDataset) and any(map(draws_by_pass, sources(data._dataset)))
+
+
+def _seeds_of(dataset: tf.data.Dataset) -> list[list[int]]:
+    return sorted([int(shuffle._seed), int(shuffle._seed2)] for shuffle in shuffles_of(dataset))
+
+
+def _column(per_rank: list[About], name: str) -> list[object]:
+    return [order[name] for order in per_rank]
 
 
 def _tensors(value: object) -> Iterator[tf.Tensor]:

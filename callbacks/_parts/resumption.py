@@ -253,7 +253,8 @@ def choose_checkpoint(
     first_reason = ""
     for name, checkpoint in checkpoints:
         is_checked = checkpoint.about["format"] in READABLE_FORMATS and not allows_changes
-        reason = order.why_not_repeatable(checkpoint.about) if is_checked else ""
+        reads_on = is_checked and not is_over(checkpoint.about)
+        reason = order.why_not_repeatable(checkpoint.about) if reads_on else ""
         if not reason:
             if first_reason and runner_of(running_fit().model.distribute_strategy).group.rank == 0:
                 notice(

@@ -14,6 +14,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks, run_on_ranks
 from tfdist._compat.inputs import py_dataset_class
 from tfdist._compat.keras_version import KERAS_3
@@ -220,3 +221,42 @@ def seeded_job():
 def test_a_run_folder_leaves_a_script_its_own_seed(tmp_path):
     for seed in "01":
         run_on_ranks(seeded_job, Layout(), 240, {"FOLDER": str(tmp_path), "SEED": seed})
+
+
+def own_samples(strategy, seed=1, size=4):
+    samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+    return samples.shard(strategy.size, strategy.rank).shuffle(SAMPLES, seed).batch(size)
+
+
+def by_policy(strategy, **arguments):
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    return {"x": own_samples(strategy, **arguments).with_options(options)}
+
+
+def by_function(strategy, **arguments):
+    dataset = own_samples(strategy, **arguments)
+    return {"x": strategy.distribute_datasets_from_function(lambda context: dataset)}
+
+
+def per_rank_job():
+    os.chdir(os.environ["FOLDER"])
+    keras.utils.set_random_seed(0)
+    strategy = tfdist.HierarchicalStrategy()
+    if strategy.size == 1:
+        assert train(strategy, "other ranks", by_policy(strategy)) == [3] * SAMPLES
+        return
+    train(strategy, "other ranks", by_policy(strategy), stop=(1, 5))
+
+    train(strategy, "run", by_function(strategy), stop=(0, 3))
+    with refused(CheckpointError, difference="the seeds of `shuffle` differ"):
+        train(strategy, "run", by_function(strategy, seed=1 + strategy.rank))
+    with pytest.raises(CheckpointError, match="the batch size has changed"):
+        train(strategy, "run", by_function(strategy, size=6))
+    assert train(strategy, "run", by_function(strategy)) == [3] * SAMPLES
+
+
+@pytest.mark.slow
+def test_per_rank_data_resumes_in_its_order_or_goes_back(tmp_path):
+    for layout in (Layout(2, 1, "mpi"), Layout()):
+        run_on_ranks(per_rank_job, layout, 240, {"FOLDER": str(tmp_path)})

@@ -148,7 +148,16 @@ _ORDER = _record(
         "seeds": _list_of(_list_of(_is(int))),
         "generators": _optional(_is_random_state),
         "last_batch": _optional(_NUMBERS),
-    }
+    },
+    per_rank=_list_of(
+        _record(
+            {
+                "devices": _COUNT,
+                "batch_size": _optional(_COUNT),
+                "seeds": _list_of(_list_of(_is(int))),
+            }
+        )
+    ),
 )
 _OPTIONAL = {
     "dtypes": _dict_of(_is_dtype),
