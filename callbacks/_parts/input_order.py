@@ -21,6 +21,7 @@ from tfdist.data.checks.summary import are_close, numbers_of_samples
 from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.per_rank import is_per_rank
+from tfdist.data.python.torch_loaders import has_any_order, has_custom_order, has_unsaved_generator
 from tfdist.data.randomness.iteration_count import reshuffles_of, shuffles_of
 from tfdist.data.randomness.unseeded import draws_by_pass
 from tfdist.data.route import Kind
@@ -103,6 +104,10 @@ class InputOrder:
         if has_other_sizes or order["batch_size"] != self._fixed["batch_size"]:
             return "the batch size has changed"
         if not (order.get("is_repeatable", True) and self._is_repeatable(about["place"]["epoch"])):
+            if self._kind is Kind.LOADER:
+                return (
+                    "the DataLoader has `in_order=False`, or shuffles with a generator of its own"
+                )
             return "the data is shuffled before `tfdist.distribute()`, or without that call"
         return ""
 
@@ -130,9 +135,21 @@ class InputOrder:
         self.before_step()
         self._generators = np.frombuffer(base64.b64decode(order["generators"]), np.float64)
         set_random_state(self._generators)
+        self.skip_batches(position, about, checks=checks)
+        has_drawn = not np.array_equal(random_state(), self._generators, equal_nan=True)
+        # A generator must go on from its own draws. An indexed source has its order already.
+        if has_drawn and self._kind in (Kind.GENERATOR, Kind.DATASET):
+            return True
+        set_random_state(before)
+        return False
+
+    def skip_batches(self, position: TrainingPosition, about: About, *, checks: bool) -> None:
+        """Like `skip`, for input whose generators are restored already."""
+        self.before_step()
         if (
             checks
-            and order["last_batch"]
+            and position.read
+            and about.get("order", {}).get("last_batch")
             and isinstance(self._iterator, RankIterator)
             and not about.get("replay")
         ):
@@ -142,12 +159,6 @@ class InputOrder:
             from_chief(group, functools.partial(self._check_last_batch, about))
         else:
             skip_to(position)
-        has_drawn = not np.array_equal(random_state(), self._generators, equal_nan=True)
-        # A generator must go on from its own draws. An indexed source has its order already.
-        if has_drawn and self._kind in (Kind.GENERATOR, Kind.DATASET):
-            return True
-        set_random_state(before)
-        return False
 
     def _check_last_batch(self, about: About) -> None:
         saved = about["order"]["last_batch"]
@@ -183,7 +194,14 @@ class InputOrder:
             return False  # ranks draw from seeds of their own
         if self._kind is Kind.DATASET:
             return calls_python(self._x)
+        if self._kind is Kind.LOADER:
+            return self._is_common_loader and has_custom_order(self._x)
         return self._kind in (Kind.GENERATOR, Kind.PY_DATASET)
+
+    @property
+    def _is_common_loader(self) -> bool:
+        """Whether the input is a `DataLoader`, other than a federated client's."""
+        return bool(self._call.epochs.torch_input.is_loader)
 
     @functools.cached_property
     def _fixed(self) -> About:
@@ -215,6 +233,14 @@ class InputOrder:
         # TensorFlow takes such seeds from the system.
         if any([0, 0] in order["seeds"] for order in (self._fixed, *self._per_rank)):
             return False
+        if self._is_common_loader:
+            if has_any_order(self._x) and self._shares is None:  # `shard_input` keeps the order
+                return False
+            # A seed repeats such a generator's first pass; the last batch shows if there is one.
+            may_be_first = epoch == arguments.get("initial_epoch") or arguments.get(
+                "steps_per_epoch"
+            )
+            return bool(may_be_first) or not has_unsaved_generator(self._x)
         if isinstance(self._call.epochs.distributed_dataset, RankDataset):
             return True
         # Keras alone reads the data, so earlier passes are not counted.

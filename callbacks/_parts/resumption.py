@@ -23,7 +23,7 @@ from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError
-from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
+from tfdist.integration.fit.loop import fit_callbacks, running_fit
 from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import About, READABLE_FORMATS, Shard
@@ -198,7 +198,7 @@ class Resumption:
             self._restore(has_metrics=are_built and bool(self.position.step))
             self._restore_torch_input()
         if is_loader:
-            skip_to(self._start)
+            self._order.skip_batches(self._start, self._about, checks=not self._allows_changes)
         if drawn is not None:
             set_random_state(drawn)
 

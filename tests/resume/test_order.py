@@ -3,6 +3,7 @@
 Each weight of the model counts how often its sample was trained on.
 """
 
+import importlib.util
 import os
 import pathlib
 import sys
@@ -260,3 +261,53 @@ def per_rank_job():
 def test_per_rank_data_resumes_in_its_order_or_goes_back(tmp_path):
     for layout in (Layout(2, 1, "mpi"), Layout()):
         run_on_ranks(per_rank_job, layout, 240, {"FOLDER": str(tmp_path)})
+
+
+class Sampler:
+    def __init__(self, permute):
+        self.permute = permute
+
+    def __len__(self):
+        return SAMPLES
+
+    def __iter__(self):
+        return iter(self.permute(SAMPLES).tolist())
+
+
+def loader(seed=None, *, shows_generator=False, **options):
+    from torch.utils.data import DataLoader
+
+    if seed is not None:
+        random = np.random.default_rng(seed)
+        options["sampler"] = Sampler(random.permutation)
+        options["sampler"].random = random if shows_generator else None
+    return {"x": DataLoader(list(zip(IDS, TARGETS, strict=True)), 8, **options)}
+
+
+needs_torch = pytest.mark.skipif(
+    not KERAS_3 or not importlib.util.find_spec("torch"),
+    reason="needs torch, and Keras 3, which takes its DataLoader",
+)
+
+
+@pytest.mark.slow
+@needs_torch
+def test_a_torch_sampler_resumes_in_its_order_or_goes_back(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, tmp_path, loader(1), stop=(0, 4))
+    with refused(CheckpointError, difference=...):
+        train(strategy, tmp_path, loader(2))
+    for stop in ((1, 4), None):
+        counts = train(strategy, tmp_path, loader(1, shows_generator=True), stop=stop)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@needs_torch
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:This DataLoader will create:UserWarning")
+def test_a_torch_loader_in_any_order_does_not_resume_within_a_pass(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, tmp_path, loader(), stop=(0, 4))
+    with pytest.raises(CheckpointError, match="in_order=False"):
+        train(strategy, tmp_path, loader(num_workers=2, in_order=False))

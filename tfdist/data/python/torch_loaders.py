@@ -11,6 +11,7 @@ import base64
 import contextlib
 import itertools
 import json
+import random
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -270,8 +271,33 @@ def _refuse_distributed_sampler(loader: DataLoader, group: ProcessGroup) -> None
         )
 
 
+def has_any_order(loader: DataLoader) -> bool:
+    """Returns whether the speed of a loader's workers decides the order of its batches."""
+    return bool(loader.num_workers > 1 and not getattr(loader, "in_order", True))
+
+
+def has_custom_order(loader: DataLoader) -> bool:
+    """Returns whether other code than PyTorch's decides the order of a loader's samples."""
+    return any(not type(one).__module__.startswith("torch.") for one in _orderers_of(loader))
+
+
+def has_unsaved_generator(loader: DataLoader) -> bool:
+    """Returns whether a loader's order comes from a generator that `save_states` leaves out."""
+    kinds = random.Random | np.random.Generator | np.random.RandomState
+    return any(
+        isinstance(value, kinds)
+        for owner in _orderers_of(loader)
+        for value in getattr(owner, "__dict__", {}).values()
+    )
+
+
+def _orderers_of(loader: DataLoader) -> list[object]:
+    is_iterable = isinstance(loader.dataset, sys.modules["torch"].utils.data.IterableDataset)
+    return [loader.dataset] if is_iterable else _samplers_of(loader)
+
+
 def _refuse_any_order(loader: DataLoader) -> None:
-    if loader.num_workers > 1 and not getattr(loader, "in_order", True):
+    if has_any_order(loader):
         raise UnsupportedError(
             "All ranks must read the same batches in the same order: remove `in_order=False` "
             "from the DataLoader.",
