@@ -511,7 +511,11 @@ class CheckpointAndResume(ControlCallback):
         if not self._runner().group.global_world.may_be_chief:
             return about
         if self._identity is not None and self._order is not None:
-            about |= {"run": self._identity.describe(), **self._order.describe(position)}
+            goes_back = self._shuffles is not None and self._shuffles.should_go_back(position)
+            if goes_back and self._writer is not None:
+                self._writer.keeps_epoch = True
+            about["run"] = self._identity.describe()
+            about |= self._order.describe(position, is_reshuffled=goes_back)
         return about | {
             "model": signature(self.model),
             "rates": rate_indices(self.model),

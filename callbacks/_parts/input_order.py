@@ -65,10 +65,11 @@ class InputOrder:
             if isinstance(iterator, RankIterator):
                 iterator.keeps_last_shard = True
 
-    def describe(self, position: TrainingPosition) -> About:
-        """Returns what a checkpoint stores."""
+    def describe(self, position: TrainingPosition, *, is_reshuffled: bool) -> About:
+        """Returns what a checkpoint stores; `is_reshuffled` tells a restart to go back."""
         order = {**self._fixed, "generators": None, "last_batch": None, "per_rank": self._per_rank}
         order["is_repeatable"] = self._is_repeatable(position.epoch)
+        order["is_reshuffled"] = is_reshuffled
         if position.read and self._generators is not None:
             order["generators"] = base64.b64encode(self._generators.tobytes()).decode()
             order["last_batch"] = self._last_batch()
@@ -103,6 +104,8 @@ class InputOrder:
         has_other_sizes = _column(per_rank, "batch_size") != _column(self._per_rank, "batch_size")
         if has_other_sizes or order["batch_size"] != self._fixed["batch_size"]:
             return "the batch size has changed"
+        if order.get("is_reshuffled"):
+            return "a callback or validation has also iterated the training data"
         if not (order.get("is_repeatable", True) and self._is_repeatable(about["place"]["epoch"])):
             if self._kind is Kind.LOADER:
                 return (

@@ -182,6 +182,7 @@ class Resumption:
             ramp._prepare_epoch(self.position.epoch)  # it may have begun before the load
         self._restore_torch_input()
         self._shuffles.restore_epoch(self._counts)
+        self._check_shuffles()
 
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
@@ -207,6 +208,7 @@ class Resumption:
                 swap.on_test_end()
         if self._start == self.position:
             self._shuffles.restore_step(self._counts if self.position.step else {})
+            self._check_shuffles()
             self._values = []  # the step would copy each variable whose value is held
         else:
             # The replayed step may modify the values that the features have loaded.
@@ -223,6 +225,18 @@ class Resumption:
         if self._start != self.position:
             self._restore(has_metrics=True)
             self._shuffles.restore_step(self._counts)
+            self._check_shuffles()
+
+    def _check_shuffles(self) -> None:
+        continues_pass = self.position.read and not self.is_over
+        if continues_pass and self._shuffles.has_lost_pass and not self._allows_changes:
+            raise CheckpointError(
+                "The checkpoint is from within a pass over the data, whose order cannot be "
+                f"repeated, since {self._shuffles.cause}. In a new run, give that a dataset of its "
+                f"own. {ALLOW}",
+                epoch=self.position.epoch,
+                batches_read=self.position.read,
+            )
 
     def _restore_torch_input(self) -> None:
         running_fit().epochs.torch_input.set_state(self._about.get("torch"), self._start.read)

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference, tfdist_reference
 from tfdist.callbacks import CheckpointAndResume
@@ -18,6 +19,7 @@ from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.cluster.launch import JOINING
 from tfdist.data.analysis.chain import without_read_ahead
 from tfdist.data.randomness.iteration_count import first_unshuffled
+from tfdist.errors import CheckpointError
 
 
 def shuffled(seed=1, count=12):
@@ -128,23 +130,36 @@ def test_resuming_data_that_others_reshuffle(case, tmp_path, caplog):
     assert "shuffle order" not in caplog.text
 
 
-@pytest.mark.slow(except_for=["steps_per_epoch-<lambda>"])
-@pytest.mark.parametrize(
-    ("case", "transform"),
-    [
-        ("callback", lambda data: data.shuffle(4, seed=2)),
-        ("steps_per_epoch", lambda data: data.repeat()),
-    ],
-)
-def test_an_order_that_depends_on_how_far_others_read_is_reported(
-    case, transform, tmp_path, caplog
-):
+@pytest.mark.slow
+def test_an_order_that_depends_on_how_far_others_read_is_reported(tmp_path, caplog):
     with tfdist.HierarchicalStrategy().scope():
         for stop in (Stop(1, 0), Stop(1, 0)):
             with pytest.raises(InterruptedError):
-                train_sharing(case, CheckpointAndResume(tmp_path), stop, transform=transform)
+                train_sharing(
+                    "callback",
+                    CheckpointAndResume(tmp_path),
+                    stop,
+                    transform=lambda data: data.shuffle(4, seed=2),
+                )
     (warning,) = (message for message in caplog.messages if "shuffle order" in message)
-    assert case in warning
+    assert "callback" in warning
+
+
+@pytest.mark.skipif(keras.__version__ < "3", reason="Keras 2 counts no batches between epochs")
+def test_a_pass_whose_order_depends_on_how_far_others_read_is_refused(tmp_path, caplog):
+    def start(*others, **options):
+        checkpoint = CheckpointAndResume(tmp_path, **options)
+        train_sharing("steps_per_epoch", checkpoint, *others, transform=lambda data: data.repeat())
+
+    with tfdist.HierarchicalStrategy().scope():
+        with pytest.raises(InterruptedError):
+            start(Stop(1, 0))
+        with refused(CheckpointError, epoch=1, batches_read=2):
+            start()
+        (warning,) = (message for message in caplog.messages if "shuffle order" in message)
+        assert "steps_per_epoch" in warning
+        start(allow_changes=True)
+        start()  # a finished run reads nothing
 
 
 def test_a_run_that_stopped_early_replays_only_its_epochs(tmp_path):

@@ -27,13 +27,13 @@ IDS = np.arange(SAMPLES)[:, None]
 TARGETS = 100.0 + IDS.astype("float32")
 
 
-def train(strategy, folder, data, *, stop=None, epochs=3, **options):
+def train(strategy, folder, data, *, stop=None, epochs=3, others=(), **options):
     with strategy.scope():
         table = keras.layers.Embedding(SAMPLES, 1, embeddings_initializer="zeros")
         model = keras.Sequential([keras.Input((1,), dtype="int32"), table, keras.layers.Flatten()])
         model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError(reduction="sum"))
     checkpoint = CheckpointAndResume(folder, every_steps=1, **options)
-    callbacks = [checkpoint, *([Stop(*stop)] if stop else [])]
+    callbacks = [checkpoint, *others, *([Stop(*stop)] if stop else [])]
     try:
         model.fit(**{"shuffle": False} | data, epochs=epochs, verbose=0, callbacks=callbacks)
     except InterruptedError:
@@ -311,3 +311,14 @@ def test_a_torch_loader_in_any_order_does_not_resume_within_a_pass(tmp_path):
     train(strategy, tmp_path, loader(), stop=(0, 4))
     with pytest.raises(CheckpointError, match="in_order=False"):
         train(strategy, tmp_path, loader(num_workers=2, in_order=False))
+
+
+@pytest.mark.slow
+def test_an_epoch_is_repeated_if_a_callback_has_reshuffled_its_data(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for stop in ((0, 3), (1, 5), None):
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+        data = samples.shuffle(SAMPLES, 1).shuffle(8, 2).batch(8)
+        look = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_, data=data: next(iter(data)))
+        counts = train(strategy, tmp_path, {"x": data}, stop=stop, others=[look])
+    assert counts == [3] * SAMPLES
