@@ -179,3 +179,32 @@ def test_the_handler_of_a_script():
     assert saver.events.count("handled") == 3
     with concurrent.futures.ThreadPoolExecutor() as pool:
         assert pool.submit(train, model, saver).result().epoch == [0, 1]
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_signal_outlasts_errors_that_the_script_catches():
+    strategy = tfdist.HierarchicalStrategy()
+    model = create_model(strategy)
+
+    def failing(*, sends):
+        def fail(batch, logs):
+            if sends and strategy.rank == 1:
+                signal.raise_signal(signal.SIGTERM)
+            raise FloatingPointError
+
+        return keras.callbacks.LambdaCallback(on_train_batch_begin=fail)
+
+    for sends in (True, False):
+        with pytest.raises(FloatingPointError):
+            train(model, CheckpointAndResume("run"), failing(sends=sends))
+    with pytest.raises(SystemExit, match="75"):
+        train(model, CheckpointAndResume("run"))
+    assert int(model.optimizer.iterations.numpy()) == 1
+    model = create_model(strategy)
+    steps = []
+    count = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: steps.append(batch)
+    )
+    train(model, CheckpointAndResume("run"), count)
+    assert len(steps) == 15

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import threading
 from collections.abc import Iterator
 from typing import NoReturn
 
@@ -16,6 +17,8 @@ from tfdist.preemption.signals import DeferredSignals
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
+# Set if an error has ended a preempted `fit`. It is process-wide, as the signal was.
+_is_unanswered = threading.Event()
 
 
 class PreemptionHandler:
@@ -27,7 +30,8 @@ class PreemptionHandler:
     that step's end   callbacks save in `on_preemption`, and `fit` raises SystemExit
     ```
 
-    A job that has nothing to save and is not elastic keeps its signals as they are.
+    A job that has nothing to save and is not elastic keeps its signals as they are. If an error
+    ends the `fit` first, and the script catches it, the next `fit` is preempted instead.
     """
 
     def __init__(self, call: Call, coordinator: Coordinator) -> None:
@@ -36,6 +40,7 @@ class PreemptionHandler:
         self._runner = runner_of(call.model.distribute_strategy)
         self._signals = DeferredSignals(lambda: setattr(coordinator, "is_preempted", True))
         self._is_active = False
+        self._has_earlier_signal = False
         self._stops_within_epoch = False
 
     @contextlib.contextmanager
@@ -43,7 +48,7 @@ class PreemptionHandler:
         """Encloses `fit`, and restores the signals afterwards."""
         try:
             yield
-            if self._signals.received or (self.is_due() and not self._coordinator.is_elastic):
+            if self._has_signal or (self.is_due() and not self._coordinator.is_elastic):
                 _log.warning(
                     "Preempted as `fit` ended: exiting with code %d. Restart the script to run "
                     "the rest of it.",
@@ -51,6 +56,10 @@ class PreemptionHandler:
                 )
                 record_outcome("interrupted", only_after="saving")
                 self._raise_exit()
+        except Exception:
+            if self._has_signal:
+                _is_unanswered.set()
+            raise
         finally:
             try:
                 self._signals.release()
@@ -64,6 +73,9 @@ class PreemptionHandler:
         self._is_active = saves or self._coordinator.is_elastic
         if self._is_active:
             self._signals.install(over_handlers=saves)
+            if _is_unanswered.is_set():
+                _is_unanswered.clear()
+                self._has_earlier_signal = self._coordinator.is_preempted = True
             # Ranks that are not at the same step would miss the decision.
             sync = self._runner.sync
             self._stops_within_epoch = not (sync.has_client_data or sync.is_asynchronous)
@@ -100,6 +112,10 @@ class PreemptionHandler:
         self._coordinator.barrier("exit after a preemption")
         self._runner.recovery.leave()
         self._raise_exit()
+
+    @property
+    def _has_signal(self) -> bool:
+        return bool(self._signals.received) or self._has_earlier_signal
 
     def _raise_exit(self) -> NoReturn:
         self._signals.ignore_at_exit()
