@@ -38,6 +38,7 @@ class ScriptState:
         captures_of(model).watches_eager_steps = True
         if self._runner.group.global_world.may_be_chief:
             callback_attributes.begin(self._callbacks)
+            callback_attributes.exclude(one for one in fit_callbacks() if id(one) in skipped)
 
     @property
     def variables(self) -> list[tf.Variable]:

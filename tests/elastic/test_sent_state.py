@@ -5,6 +5,7 @@ continues.
 import fractions
 import logging
 import os
+import pathlib
 import signal
 import time
 from unittest import mock
@@ -16,6 +17,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.harness import Layout, on_ranks
+from tfdist.callbacks import CheckpointAndResume, RankZeroOnly
 from tfdist.cluster.launch import STATE_REFUSED
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
@@ -80,3 +82,58 @@ def test_state_that_cannot_be_sent_is_refused_by_name():
         )
     assert all(name in error.call_args.args[1] for name in ("Exact", "fractions.Fraction"))
     assert (strategy.size, int(model.optimizer.iterations)) == (1, 2 * len(history.epoch))
+
+
+class Share(keras.callbacks.Callback):
+    """Changes an attribute that cannot be sent."""
+
+    def on_epoch_begin(self, epoch, logs=None):
+        self.share = fractions.Fraction(1, epoch + 2)
+
+
+def fit_until(is_done, *callbacks, optimizer="sgd"):
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(4)])
+    model.compile(optimizer, "mse")
+
+    def end_epoch(epoch, logs):
+        time.sleep(0.1)
+        model.stop_training = is_done()
+
+    callbacks = [*callbacks, keras.callbacks.LambdaCallback(on_epoch_end=end_epoch)]
+    model.fit(np.ones((8, 2)), np.ones((8, 4)), 4, epochs=300, verbose=0, callbacks=callbacks)
+    assert is_done()
+    return model
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1, "tensorflow", most=2, lost=(1,)))
+def test_an_attribute_that_cannot_be_sent_is_refused_by_name():
+    strategy = tfdist.distribute()
+    reason = pathlib.Path("reason")
+
+    def exit_as_expected(code):
+        assert code == STATE_REFUSED
+        reason.write_text(error.call_args.args[1])
+        signal.raise_signal(signal.SIGKILL)
+
+    killed = mock.patch.object(os, "_exit", exit_as_expected)
+    with killed, mock.patch.object(logging.getLogger("tfdist.elastic.recovery"), "error") as error:
+        fit_until(lambda: reason.exists() or strategy.size == 2, Share())
+    assert strategy.size == 1
+    assert all(name in reason.read_text() for name in ("Share", "`share`", "Fraction"))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_a_worker_joins_without_the_attributes_of_an_excluded_callback():
+    strategy = tfdist.distribute()
+    excluded = Share()
+    checkpoint = CheckpointAndResume("run", exclude=[excluded])
+    fit_until(lambda: strategy.size == 2, checkpoint, excluded)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_a_worker_joins_without_the_attributes_of_a_callback_on_rank_zero():
+    strategy = tfdist.distribute()
+    fit_until(lambda: strategy.size == 2, RankZeroOnly(Share()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from typing import Any
+from typing import Any, cast
 
 from tfdist._compat.calls import Call, within
 from tfdist._compat.keras_version import keras
@@ -138,14 +138,21 @@ class JoinCallback(keras.callbacks.Callback):
             "replicated": callback_states.collect_replicated(callbacks),
         }
         callback_states.check_serializable([*states["callbacks"], *states["replicated"]])
+        attributes, left_out = callback_attributes.collect(callbacks)
         return {
             **states,
-            "attributes": callback_attributes.save(callbacks, is_strict=False),
+            "attributes": attributes,
+            "left_out": left_out,
             "position": position,
             "validated": self._validated,
             "random": random_state(),
             "torch": self._call.epochs.torch_input.get_state(),
         }
+
+    def why_incomplete(self, state: dict[str, object]) -> str:
+        """Says what a `job_state` lacks for this worker's callbacks; empty if nothing."""
+        left_out = cast(list[callback_attributes.LeftOut], state["left_out"])
+        return callback_attributes.why_incomplete(fit_callbacks(), left_out)
 
     def save(self) -> bool:
         """Asks the callbacks for a checkpoint of the current position.

@@ -344,6 +344,9 @@ class ElasticRecovery(ScriptProgress):
         if num_fits != self._num_fits:
             _log.error("This worker cannot join: the job has started another `fit` meanwhile.")
             raise SystemExit(LEFT_OUT)
+        # Only the worker knows which of rank 0's callbacks it has.
+        if self._awaits_state and (reason := callback.why_incomplete(state)):
+            self._refuse_workers(reason)
 
         for recoverable in self._state.recoverables:
             recoverable.admit(callback.model)

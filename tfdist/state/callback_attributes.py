@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import cast
+from collections.abc import Iterable, Mapping, Sequence
+from typing import cast, TypeAlias
 
 import numpy as np
 
@@ -29,6 +29,14 @@ from tfdist.state.attribute_parts import (
     Unnamed,
 )
 
+LeftOut: TypeAlias = tuple[str, str, str]
+"""The class of a callback, an attribute of it that cannot be saved, and that attribute's type."""
+
+_ADVICE = (
+    "Keep its contents in lists or arrays, or define `get_state()`, which returns a dictionary of "
+    "plain values, and `set_state(state)`."
+)
+
 
 @dataclasses.dataclass
 class _Tracked(NotCopied):
@@ -36,6 +44,7 @@ class _Tracked(NotCopied):
 
     initial: dict[Path, tuple[int | None, object]] | None = None
     changed: set[Path] = dataclasses.field(default_factory=set)
+    may_start_afresh: bool = False
 
 
 class _CallbackInfo(Record):
@@ -61,17 +70,58 @@ def end(callbacks: Sequence[keras.callbacks.Callback]) -> None:
         _CallbackInfo.tracked.pop(callback, None)
 
 
-def save(callbacks: Sequence[keras.callbacks.Callback], *, is_strict: bool = True) -> bytes:
+def exclude(callbacks: Iterable[keras.callbacks.Callback]) -> None:
+    """Notes that these callbacks may lose attributes, until `end`."""
+    for callback in filter(_is_tracked, callbacks):
+        _tracked(callback).may_start_afresh = True
+
+
+def save(callbacks: Sequence[keras.callbacks.Callback]) -> bytes:
     """Returns the parts that have changed; empty if there are none.
 
     Raises:
-        UnsupportedError: If one cannot be saved, unless `is_strict` is False.
+        UnsupportedError: If one cannot be saved.
     """
-    states = [
-        (type(callback).__name__, _changes(callback, callbacks, is_strict=is_strict))
-        for callback in filter(_is_tracked, callbacks)
-    ]
-    return dumps(states, TENSOR_CODECS) if any(changes for _, changes in states) else b""
+    data, left_out = collect(callbacks)
+    if left_out:
+        name, attribute, kind = left_out[0]
+        raise UnsupportedError(
+            f"The callback {name} has changed an attribute during `fit` that a checkpoint cannot "
+            f"hold. {_ADVICE} If the callback may start afresh, pass it in "
+            "CheckpointAndResume(exclude=[...]).",
+            attribute=attribute,
+            type=kind,
+        )
+    return data
+
+
+def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[LeftOut]]:
+    """Returns the changed parts that can be saved, and describes the others."""
+    states = []
+    left_out: list[LeftOut] = []
+    for callback in filter(_is_tracked, callbacks):
+        name = type(callback).__name__
+        changes, others = _changes(callback, callbacks)
+        states.append((name, changes))
+        if not _tracked(callback).may_start_afresh:
+            left_out += [(name, _name(path), type(one).__name__) for path, one in others.items()]
+    has_changes = any(changes for _, changes in states)
+    return dumps(states, TENSOR_CODECS) if has_changes else b"", left_out
+
+
+def why_incomplete(
+    callbacks: Sequence[keras.callbacks.Callback], left_out: Iterable[LeftOut]
+) -> str:
+    """Says what a joining worker's callbacks would lack; empty if only other callbacks do."""
+    names = {type(callback).__name__ for callback in callbacks}
+    for name, attribute, kind in left_out:
+        if name in names:
+            return (
+                f"The callback {name} has changed its attribute `{attribute}` during `fit`, and "
+                f"that {kind} cannot be sent. {_ADVICE} If the callback may start afresh, return "
+                "an empty dictionary."
+            )
+    return ""
 
 
 def restore(callbacks: Sequence[keras.callbacks.Callback], data: bytes) -> None:
@@ -97,13 +147,13 @@ def _tracked(callback: keras.callbacks.Callback) -> _Tracked:
 def _changes(
     callback: keras.callbacks.Callback,
     callbacks: Sequence[keras.callbacks.Callback],
-    *,
-    is_strict: bool,
-) -> dict[Path, object]:
+) -> tuple[dict[Path, object], dict[Path, object]]:
+    """Returns the states of the changed parts, and the values of those that cannot be saved."""
     tracked = _tracked(callback)
     if tracked.initial is None:  # no hook has run since `on_train_begin`
-        return {}
+        return {}, {}
     changes = {}
+    others = {}
     for path, part in parts_of(callback, callbacks).items():
         checksum, value = tracked.initial.get(path, (None, None))
         is_same = part.value is value if part.checksum is None else part.checksum == checksum
@@ -112,17 +162,9 @@ def _changes(
         if _can_restore(path, part, tracked.initial):
             tracked.changed.add(path)
             changes[path] = state_of(part.value)
-        elif is_strict:
-            raise UnsupportedError(
-                f"The callback {type(callback).__name__} has changed an attribute during `fit` "
-                "that a checkpoint cannot hold. Keep its contents in lists or arrays, or define "
-                "`get_state()`, which returns a dictionary of plain values, and "
-                "`set_state(state)`. If the callback may start afresh, pass it in "
-                "CheckpointAndResume(exclude=[...]).",
-                attribute=_name(path),
-                type=type(part.value).__name__,
-            )
-    return changes
+        else:
+            others[path] = part.value
+    return changes, others
 
 
 def _can_restore(path: Path, part: Part, initial: Mapping[Path, tuple[int | None, object]]) -> bool:
