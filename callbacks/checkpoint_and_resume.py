@@ -32,7 +32,7 @@ from tfdist.callbacks._parts.resumption import (
 from tfdist.callbacks._parts.run_identity import RunIdentity
 from tfdist.callbacks._parts.script_state import checked_exclusions, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
-from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules
+from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules, share_rules
 from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
@@ -240,18 +240,22 @@ class CheckpointAndResume(ControlCallback):
         self._surround_other_callbacks(shuffles)
 
         if runner.group.is_joining:
+            share_rules(self.model)
+            self._script = script_settings(running_fit())
             return
         sizes = from_chief(runner.group, storage.sizes)
         self._writer.own.begin(sizes)
         checkpoints = intact(storage, sizes, runner.group)
         latest = choose_checkpoint(checkpoints, order, directory, allows_changes=self.allow_changes)
         if latest is None:
+            share_rules(self.model)
             identity.begin(None)
             self._writer.check_writable()
             return
 
         name, stored = latest
         keep_rules(self.model, stored.about)  # they decide which variables an optimizer has
+        share_rules(self.model)
         self._script = script_settings(running_fit())
         checkpoint = adapt(stored, self.model, self.directory)
 

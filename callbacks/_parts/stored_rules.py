@@ -16,6 +16,7 @@ from tfdist.errors import CheckpointError
 from tfdist.integration.optimizers.gradient_hook import retrace_train_step
 from tfdist.optimizers.dgc import DGC
 from tfdist.state.checkpoint_file import About, READABLE_FORMATS
+from tfdist.step.runner import runner_of
 
 _log = logging.getLogger("tfdist.callbacks.checkpoint_and_resume")
 
@@ -39,6 +40,19 @@ def keep_rules(model: keras.Model, about: About) -> None:
             retrace_train_step(model)
             if group_of(model.distribute_strategy).rank == 0:
                 notice(_log, "DGC continues with the checkpoint's rule, flush_momentum=False.")
+
+
+def share_rules(model: keras.Model) -> None:
+    """Publishes the rules of an elastic job; a joining worker, which loads nothing, adopts them."""
+    optimizers = _dgc_optimizers(model)
+    if not optimizers:
+        return
+    own = bytes(bool(dgc.flush_momentum) for dgc in optimizers)
+    shared = runner_of(model.distribute_strategy).recovery.share(own)
+    for dgc, flushes in zip(optimizers, shared, strict=False):
+        if dgc.flushes_by_default and not flushes:
+            dgc.stop_flushing()
+            retrace_train_step(model)
 
 
 def _check_schedule(model: keras.Model, stored: str | None) -> None:

@@ -21,6 +21,7 @@ from tfdist.callbacks import CheckpointAndResume, RankZeroOnly
 from tfdist.cluster.launch import STATE_REFUSED
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
+from tfdist.optimizers import DGC
 
 if keras.__version__ < "3":
     pytest.skip("elastic training needs Keras 3", allow_module_level=True)
@@ -137,3 +138,12 @@ def test_a_worker_joins_without_the_attributes_of_an_excluded_callback():
 def test_a_worker_joins_without_the_attributes_of_a_callback_on_rank_zero():
     strategy = tfdist.distribute()
     fit_until(lambda: strategy.size == 2, RankZeroOnly(Share()))
+
+
+@pytest.mark.slow
+@on_ranks(Layout(1, 1, "tensorflow", most=2))
+def test_a_worker_adopts_the_rule_that_dgc_has_from_a_checkpoint():
+    strategy = tfdist.distribute()
+    fit_until(lambda: True, CheckpointAndResume("run"), optimizer=DGC(flush_momentum=False))
+    model = fit_until(lambda: strategy.size == 2, CheckpointAndResume("run"), optimizer=DGC())
+    assert model.optimizer.flush_momentum is False
