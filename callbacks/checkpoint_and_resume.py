@@ -32,7 +32,7 @@ from tfdist.callbacks._parts.resumption import (
 from tfdist.callbacks._parts.run_identity import RunIdentity
 from tfdist.callbacks._parts.script_state import checked_exclusions, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
-from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules
+from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules, share_rules
 from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
@@ -232,30 +232,36 @@ class CheckpointAndResume(ControlCallback):
         directory = str(self.directory)
         shuffles = self._shuffles = ShuffleState(running_fit())
         order = self._order = InputOrder(running_fit(), directory)
-        identity = self._identity = RunIdentity(running_fit(), directory, self._script)
+        identity = self._identity = RunIdentity(
+            running_fit(), directory, self._script, order.batch_size
+        )
         self._writer.keeps_epoch = order.may_not_repeat
         self._ema = EmaWeights(self.model)
         self._surround_other_callbacks(shuffles)
 
         if runner.group.is_joining:
+            share_rules(self.model)
+            self._script = script_settings(running_fit())
             return
         sizes = from_chief(runner.group, storage.sizes)
         self._writer.own.begin(sizes)
         checkpoints = intact(storage, sizes, runner.group)
         latest = choose_checkpoint(checkpoints, order, directory, allows_changes=self.allow_changes)
         if latest is None:
+            share_rules(self.model)
             identity.begin(None)
             self._writer.check_writable()
             return
 
         name, stored = latest
         keep_rules(self.model, stored.about)  # they decide which variables an optimizer has
+        share_rules(self.model)
         self._script = script_settings(running_fit())
         checkpoint = adapt(stored, self.model, self.directory)
 
         def check_run() -> None:
             identity.check(checkpoint.about, is_over=is_over(checkpoint.about))
-            order.check_seeds(checkpoint.about)
+            order.check_seeds(checkpoint.about, is_over=is_over(checkpoint.about))
 
         if not self.allow_changes:
             from_chief(runner.group, check_run)
@@ -509,7 +515,11 @@ class CheckpointAndResume(ControlCallback):
         if not self._runner().group.global_world.may_be_chief:
             return about
         if self._identity is not None and self._order is not None:
-            about |= {"run": self._identity.describe(), **self._order.describe(position)}
+            goes_back = self._shuffles is not None and self._shuffles.should_go_back(position)
+            if goes_back and self._writer is not None:
+                self._writer.keeps_epoch = True
+            about["run"] = self._identity.describe()
+            about |= self._order.describe(position, is_reshuffled=goes_back)
         return about | {
             "model": signature(self.model),
             "rates": rate_indices(self.model),

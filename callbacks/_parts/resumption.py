@@ -23,7 +23,7 @@ from tfdist.cluster.notice import notice
 from tfdist.cluster.settings import changes
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError
-from tfdist.integration.fit.loop import fit_callbacks, running_fit, skip_to
+from tfdist.integration.fit.loop import fit_callbacks, running_fit
 from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import About, READABLE_FORMATS, Shard
@@ -182,6 +182,7 @@ class Resumption:
             ramp._prepare_epoch(self.position.epoch)  # it may have begun before the load
         self._restore_torch_input()
         self._shuffles.restore_epoch(self._counts)
+        self._check_shuffles()
 
     def before_first_step(self) -> None:
         """Skips consumed batches, and undoes the repeated `on_epoch_begin` of a partial epoch."""
@@ -198,7 +199,7 @@ class Resumption:
             self._restore(has_metrics=are_built and bool(self.position.step))
             self._restore_torch_input()
         if is_loader:
-            skip_to(self._start)
+            self._order.skip_batches(self._start, self._about, checks=not self._allows_changes)
         if drawn is not None:
             set_random_state(drawn)
 
@@ -207,6 +208,7 @@ class Resumption:
                 swap.on_test_end()
         if self._start == self.position:
             self._shuffles.restore_step(self._counts if self.position.step else {})
+            self._check_shuffles()
             self._values = []  # the step would copy each variable whose value is held
         else:
             # The replayed step may modify the values that the features have loaded.
@@ -223,6 +225,18 @@ class Resumption:
         if self._start != self.position:
             self._restore(has_metrics=True)
             self._shuffles.restore_step(self._counts)
+            self._check_shuffles()
+
+    def _check_shuffles(self) -> None:
+        continues_pass = self.position.read and not self.is_over
+        if continues_pass and self._shuffles.has_lost_pass and not self._allows_changes:
+            raise CheckpointError(
+                "The checkpoint is from within a pass over the data, whose order cannot be "
+                f"repeated, since {self._shuffles.cause}. In a new run, give that a dataset of its "
+                f"own. {ALLOW}",
+                epoch=self.position.epoch,
+                batches_read=self.position.read,
+            )
 
     def _restore_torch_input(self) -> None:
         running_fit().epochs.torch_input.set_state(self._about.get("torch"), self._start.read)
@@ -253,7 +267,8 @@ def choose_checkpoint(
     first_reason = ""
     for name, checkpoint in checkpoints:
         is_checked = checkpoint.about["format"] in READABLE_FORMATS and not allows_changes
-        reason = order.why_not_repeatable(checkpoint.about) if is_checked else ""
+        reads_on = is_checked and not is_over(checkpoint.about)
+        reason = order.why_not_repeatable(checkpoint.about) if reads_on else ""
         if not reason:
             if first_reason and runner_of(running_fit().model.distribute_strategy).group.rank == 0:
                 notice(

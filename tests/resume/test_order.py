@@ -3,6 +3,7 @@
 Each weight of the model counts how often its sample was trained on.
 """
 
+import importlib.util
 import os
 import pathlib
 import sys
@@ -14,6 +15,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks, run_on_ranks
 from tfdist._compat.inputs import py_dataset_class
 from tfdist._compat.keras_version import KERAS_3
@@ -25,13 +27,13 @@ IDS = np.arange(SAMPLES)[:, None]
 TARGETS = 100.0 + IDS.astype("float32")
 
 
-def train(strategy, folder, data, *, stop=None, epochs=3, **options):
+def train(strategy, folder, data, *, stop=None, epochs=3, others=(), **options):
     with strategy.scope():
         table = keras.layers.Embedding(SAMPLES, 1, embeddings_initializer="zeros")
         model = keras.Sequential([keras.Input((1,), dtype="int32"), table, keras.layers.Flatten()])
         model.compile(keras.optimizers.SGD(1.0), keras.losses.MeanAbsoluteError(reduction="sum"))
     checkpoint = CheckpointAndResume(folder, every_steps=1, **options)
-    callbacks = [checkpoint, *([Stop(*stop)] if stop else [])]
+    callbacks = [checkpoint, *others, *([Stop(*stop)] if stop else [])]
     try:
         model.fit(**{"shuffle": False} | data, epochs=epochs, verbose=0, callbacks=callbacks)
     except InterruptedError:
@@ -220,3 +222,103 @@ def seeded_job():
 def test_a_run_folder_leaves_a_script_its_own_seed(tmp_path):
     for seed in "01":
         run_on_ranks(seeded_job, Layout(), 240, {"FOLDER": str(tmp_path), "SEED": seed})
+
+
+def own_samples(strategy, seed=1, size=4):
+    samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+    return samples.shard(strategy.size, strategy.rank).shuffle(SAMPLES, seed).batch(size)
+
+
+def by_policy(strategy, **arguments):
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    return {"x": own_samples(strategy, **arguments).with_options(options)}
+
+
+def by_function(strategy, **arguments):
+    dataset = own_samples(strategy, **arguments)
+    return {"x": strategy.distribute_datasets_from_function(lambda context: dataset)}
+
+
+def per_rank_job():
+    os.chdir(os.environ["FOLDER"])
+    keras.utils.set_random_seed(0)
+    strategy = tfdist.HierarchicalStrategy()
+    if strategy.size == 1:
+        assert train(strategy, "other ranks", by_policy(strategy)) == [3] * SAMPLES
+        return
+    train(strategy, "other ranks", by_policy(strategy), stop=(1, 5))
+
+    train(strategy, "run", by_function(strategy), stop=(0, 3))
+    with refused(CheckpointError, difference="the seeds of `shuffle` differ"):
+        train(strategy, "run", by_function(strategy, seed=1 + strategy.rank))
+    with pytest.raises(CheckpointError, match="the batch size has changed"):
+        train(strategy, "run", by_function(strategy, size=6))
+    assert train(strategy, "run", by_function(strategy)) == [3] * SAMPLES
+
+
+@pytest.mark.slow
+def test_per_rank_data_resumes_in_its_order_or_goes_back(tmp_path):
+    for layout in (Layout(2, 1, "mpi"), Layout()):
+        run_on_ranks(per_rank_job, layout, 240, {"FOLDER": str(tmp_path)})
+
+
+class Sampler:
+    def __init__(self, permute):
+        self.permute = permute
+
+    def __len__(self):
+        return SAMPLES
+
+    def __iter__(self):
+        return iter(self.permute(SAMPLES).tolist())
+
+
+def loader(seed=None, *, shows_generator=False, **options):
+    from torch.utils.data import DataLoader
+
+    if seed is not None:
+        random = np.random.default_rng(seed)
+        options["sampler"] = Sampler(random.permutation)
+        options["sampler"].random = random if shows_generator else None
+    return {"x": DataLoader(list(zip(IDS, TARGETS, strict=True)), 8, **options)}
+
+
+needs_torch = pytest.mark.skipif(
+    not KERAS_3 or not importlib.util.find_spec("torch"),
+    reason="needs torch, and Keras 3, which takes its DataLoader",
+)
+
+
+@pytest.mark.slow
+@needs_torch
+def test_a_torch_sampler_resumes_in_its_order_or_goes_back(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, tmp_path, loader(1), stop=(0, 4))
+    with refused(CheckpointError, difference=...):
+        train(strategy, tmp_path, loader(2))
+    for stop in ((1, 4), None):
+        counts = train(strategy, tmp_path, loader(1, shows_generator=True), stop=stop)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@needs_torch
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:This DataLoader will create:UserWarning")
+def test_a_torch_loader_in_any_order_does_not_resume_within_a_pass(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    train(strategy, tmp_path, loader(), stop=(0, 4))
+    with pytest.raises(CheckpointError, match="in_order=False"):
+        train(strategy, tmp_path, loader(num_workers=2, in_order=False))
+
+
+@pytest.mark.slow
+def test_an_epoch_is_repeated_if_a_callback_has_reshuffled_its_data(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for stop in ((0, 3), (1, 5), None):
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+        data = samples.shuffle(SAMPLES, 1).shuffle(8, 2).batch(8)
+        look = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_, data=data: next(iter(data)))
+        counts = train(strategy, tmp_path, {"x": data}, stop=stop, others=[look])
+    assert counts == [3] * SAMPLES
