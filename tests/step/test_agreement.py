@@ -13,8 +13,9 @@ from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.state.summaries import summarize
 from tfdist.step.agreement import checker
-from tfdist.step.agreement.constants import Constant, differences, summarize
+from tfdist.step.agreement.constants import Constant, differences
 
 Dataset = tf.data.Dataset
 LABELS = np.arange(16)[:, None]

@@ -10,7 +10,8 @@ import tensorflow as tf
 from tfdist._compat.variables import first_copy
 from tfdist.attached import Field, Record
 from tfdist.errors import RankMismatchError
-from tfdist.step.agreement.constants import are_equal_up_to_rounding, MAX_LINES, Summary
+from tfdist.state.summaries import are_equal_up_to_rounding, Summary
+from tfdist.step.agreement.constants import MAX_LINES
 
 
 class Assigned(NamedTuple):

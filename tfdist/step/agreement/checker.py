@@ -22,6 +22,7 @@ from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import assigned_value, Assignments, handle_id, portable_name
 from tfdist.state.initial_values import variables_and_rate
 from tfdist.state.random_states import random_state
+from tfdist.state.summaries import summarize, summarize_in_full, Summary
 from tfdist.step.agreement.assignments import Assigned, check_assigned_values, SummedMetrics
 from tfdist.step.agreement.constants import (
     Constant,
@@ -30,9 +31,6 @@ from tfdist.step.agreement.constants import (
     differences,
     MAX_LINES,
     origin_of,
-    summarize,
-    summarize_in_full,
-    Summary,
 )
 
 _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits

@@ -17,33 +17,18 @@ from tfdist.graph.op_types import (
 )
 from tfdist.graph.traversal import with_nested
 from tfdist.graph.user_code import Owner, owner_of_file
+from tfdist.state.summaries import (
+    are_equal_up_to_rounding,
+    is_noise_apart,
+    MAX_ELEMENTS,
+    summarize,
+    Summary,
+)
 
 MAX_LINES = 5
 """How many differences a message lists."""
-_MAX_ELEMENTS = 2**14
-_PART_ELEMENTS = 2**22
-_NUM_PROJECTIONS = 3
-# The relative differences that rounding explains. Of integers, only the projections are rounded.
-_ROUNDING = 1e-4
-_HALF_ROUNDING = 2e-2
-_INTEGER_ROUNDING = 1e-12
-# A difference of nearly equal numbers, such as the mean of centered data, is all rounding error.
-_NOISE = 1e-6
 # With a sharded optimizer, each rank runs these on other variables.
 _UPDATES = {"update_step", "_resource_apply_dense", "_resource_apply_sparse"}
-
-
-class Summary(NamedTuple):
-    """A few numbers that are close for two arrays if, and almost only if, the arrays are close."""
-
-    dtype: str
-    shape: list[int]
-    numbers: list[float]  # all elements of a tiny array, else random projections
-
-    def __str__(self) -> str:
-        if math.prod(self.shape) <= _NUM_PROJECTIONS:
-            return ", ".join(f"{number:.7g}" for number in self.numbers)
-        return f"an array of shape {tuple(self.shape)} with checksum {self.numbers[0]:.5g}"
 
 
 class Constant(NamedTuple):
@@ -64,50 +49,15 @@ class Difference(NamedTuple):
     @property
     def is_significant(self) -> bool:
         """Whether it is more than the rounding error of a value that should be zero."""
-        return not _are_close(self.first, self.second, 0.0, _NOISE)
+        return not is_noise_apart(self.first, self.second)
 
     def has_ratio(self, ratio: float) -> bool:
         """Returns whether either value is the other times `ratio`."""
         for one, other in ((self.first, self.second), (self.second, self.first)):
             scaled = one._replace(numbers=[number * ratio for number in one.numbers])
-            if _are_close(scaled, other, _tolerance(one)):
+            if are_equal_up_to_rounding(scaled, other):
                 return True
         return False
-
-
-def summarize(array: np.ndarray) -> Summary:
-    """Summarizes an array, from at most 16,384 elements that are spread over it."""
-    flat = array.reshape(-1)
-    positions, weights = _sampling()
-    if flat.size > _MAX_ELEMENTS:
-        flat = flat[(positions * flat.size).astype(np.int64)]
-    numbers = flat.astype(np.float64)
-    numbers[~np.isfinite(numbers)] = 0
-    if numbers.size > _NUM_PROJECTIONS:
-        numbers = (weights[:, : numbers.size] * numbers).sum(axis=1)
-    return Summary(array.dtype.name, list(array.shape), numbers.tolist())
-
-
-def summarize_in_full(array: np.ndarray) -> Summary:
-    """Summarizes an array from all of its elements, a part at a time."""
-    flat = array.reshape(-1)
-    _, weights = _sampling()
-    generator = np.random.RandomState(1)
-    numbers = np.zeros(_NUM_PROJECTIONS)
-    for start in range(0, flat.size, _PART_ELEMENTS):
-        part = flat[start : start + _PART_ELEMENTS].astype(np.float64)
-        part = np.pad(np.nan_to_num(part, posinf=0, neginf=0), (0, -part.size % _MAX_ELEMENTS))
-        projections = part.reshape(-1, _MAX_ELEMENTS) @ weights.T
-        numbers += generator.standard_normal(len(projections)) @ projections
-    return Summary(array.dtype.name, list(array.shape), numbers.tolist())
-
-
-@functools.cache
-def _sampling() -> tuple[np.ndarray, np.ndarray]:
-    # Unlike `default_rng`, this generator draws the same numbers in every version of NumPy.
-    generator = np.random.RandomState(0)
-    positions = np.sort(generator.random_sample(_MAX_ELEMENTS))
-    return positions, generator.standard_normal((_NUM_PROJECTIONS, _MAX_ELEMENTS))
 
 
 def summarize_tensor(tensor: tf.Tensor) -> Summary:
@@ -154,7 +104,7 @@ class _Stack:
 def _summarize_const(op: tf.Operation, summaries: dict[bytes, Summary]) -> Summary:
     """Summarizes a `Const`, reusing `summaries`: a deep model repeats a few axes and scalars."""
     proto = op.get_attr("value")
-    if math.prod(dim.size for dim in proto.tensor_shape.dim) > _MAX_ELEMENTS:
+    if math.prod(dim.size for dim in proto.tensor_shape.dim) > MAX_ELEMENTS:
         return summarize(tf.make_ndarray(proto))
     key = proto.SerializeToString()
     if key not in summaries:
@@ -236,19 +186,3 @@ def _pairs(first: Sequence[Summary], second: Sequence[Summary]) -> list[tuple[Su
     if len(first) != len(second):
         return []
     return list(zip(first, second, strict=True))
-
-
-def are_equal_up_to_rounding(one: Summary, other: Summary) -> bool:
-    """Returns whether two arrays have one shape, and values that only rounding has changed."""
-    return one.shape == other.shape and _are_close(one, other, _tolerance(one))
-
-
-def _tolerance(summary: Summary) -> float:
-    if "float" not in summary.dtype:
-        return _INTEGER_ROUNDING
-    return _HALF_ROUNDING if "float16" in summary.dtype else _ROUNDING
-
-
-def _are_close(one: Summary, other: Summary, relative: float, absolute: float = 0.0) -> bool:
-    scale = max(math.hypot(*one.numbers), math.hypot(*other.numbers))
-    return math.dist(one.numbers, other.numbers) <= relative * scale + absolute
