@@ -21,6 +21,7 @@ from tfdist.state.store import replicated
 
 _COMPARED_ELEMENTS = 1024
 _ROUNDING = 1e-5
+_GENERATOR_STATES = ("seed_generator_state", "StateVar")  # of Keras, and of TensorFlow
 
 
 class _AssignmentInfo(Record):
@@ -144,12 +145,21 @@ def _is_restored(value: np.ndarray, earlier: np.ndarray) -> bool:
     return math.dist(new, old) <= _ROUNDING * math.hypot(*old)
 
 
-def _must_be_equal(variable: tf.Variable) -> bool:
+def is_shared(variable: tf.Variable) -> bool:
+    """Returns whether all ranks are known to have a variable, and once had the same value."""
+    return _AssignmentInfo.shared_number.get_own(variable, None) is not None
+
+
+def is_comparable(variable: tf.Variable) -> bool:
+    """Returns whether a variable holds real numbers that should be equal on all ranks."""
+    is_real = variable.dtype.is_floating or variable.dtype.is_integer or variable.dtype.is_bool
     # Ranks may draw other random numbers, as when only rank 0 generates samples.
-    is_seed = "seed_generator_state" in variable.name
-    if is_seed or variable.dtype.is_complex or _AssignmentInfo(variable).shared_number is None:
-        return False
-    return total_of(variable) is None and bool(replicated([variable]))
+    is_seed = any(name in variable.name for name in _GENERATOR_STATES)
+    return is_real and not is_seed and total_of(variable) is None and bool(replicated([variable]))
+
+
+def _must_be_equal(variable: tf.Variable) -> bool:
+    return _AssignmentInfo(variable).shared_number is not None and is_comparable(variable)
 
 
 def _first_elements(variable: tf.Variable) -> np.ndarray:

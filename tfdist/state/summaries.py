@@ -7,6 +7,10 @@ import math
 from typing import NamedTuple
 
 import numpy as np
+import tensorflow as tf
+
+from tfdist._compat.variables import first_copy
+from tfdist.state.chunks import view_of
 
 MAX_ELEMENTS = 2**14
 """How many elements `summarize` reads."""
@@ -60,6 +64,12 @@ def summarize_in_full(array: np.ndarray) -> Summary:
     return Summary(array.dtype.name, list(array.shape), numbers.tolist())
 
 
+def summarize_variable(variable: tf.Variable) -> Summary:
+    """Summarizes all elements of a variable's first copy, in eager code."""
+    array = np.asarray(view_of(first_copy(variable))._numpy())
+    return summarize(array) if array.size <= MAX_ELEMENTS else summarize_in_full(array)
+
+
 @functools.cache
 def _sampling() -> tuple[np.ndarray, np.ndarray]:
     # Unlike `default_rng`, this generator draws the same numbers in every version of NumPy.
@@ -76,6 +86,11 @@ def are_equal_up_to_rounding(one: Summary, other: Summary) -> bool:
 def is_noise_apart(one: Summary, other: Summary) -> bool:
     """Returns whether two arrays differ only by the rounding error of values that should be 0."""
     return _are_close(one, other, 0.0, _NOISE)
+
+
+def are_alike(one: Summary, other: Summary) -> bool:
+    """Returns whether rounding explains the difference of two arrays, also of ones near 0."""
+    return are_equal_up_to_rounding(one, other) or is_noise_apart(one, other)
 
 
 def _tolerance(summary: Summary) -> float:

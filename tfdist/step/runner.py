@@ -27,6 +27,7 @@ from tfdist.state.placement import placement_of
 from tfdist.state.seeds import GlobalGenerator
 from tfdist.state.store import StateStore
 from tfdist.step.agreement.checker import AgreementChecker, StepComparison
+from tfdist.step.agreement.outside import OutsideVariables
 from tfdist.step.batch_division import shard_batch, shard_global_batch
 from tfdist.step.batch_norm.choice import BatchNormChoice
 from tfdist.step.compiled import run_with_xla
@@ -47,6 +48,7 @@ from tfdist.step.outputs import (
     StepResults,
     store_pending,
 )
+from tfdist.step.outside_variables import outside_variables
 from tfdist.step.shard_check import ShardCheck
 from tfdist.step.step import Batch, Step
 from tfdist.step.weights import Weights
@@ -243,6 +245,7 @@ class StepRunner:
             group.in_local_step = False
             # The step may have created variables, such as the optimizer's.
             self.initial_values.broadcast_new()
+            self._record_outside_variables(step)
         finally:
             self.context.step = None
             group.in_local_step = False
@@ -351,6 +354,21 @@ class StepRunner:
             self.group.round_comparison = step.comparison
         else:
             step.comparison.watch(self.initial_values.assignments, step.model)
+
+    def _record_outside_variables(self, step: Step) -> None:
+        """Has a traced step compare the variables that it uses besides those of its model."""
+        if step.comparison is None or step.model is None or not tf.inside_function():
+            return
+        # A function that the script runs for another purpose than training may differ by rank.
+        if step.is_run_by_script and not step.reduced:
+            return
+        graph = tf.compat.v1.get_default_graph()
+        with tf.init_scope():
+            step.comparison.outside = OutsideVariables(
+                outside_variables(step.model, graph, self.state),
+                self.initial_values.assignments,
+                is_local=step.comparison is self.group.round_comparison,
+            )
 
     def exchange(self, pairs: Pairs, *, to_owners: bool = False) -> list[Gradient | None]:
         """Reduces the replicas' gradients to those of the global batch.

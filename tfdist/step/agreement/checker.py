@@ -32,6 +32,7 @@ from tfdist.step.agreement.constants import (
     MAX_LINES,
     origin_of,
 )
+from tfdist.step.agreement.outside import check_values, OutsideVariables, Value
 
 _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
 _INTERVAL_GROWTH = 16
@@ -59,6 +60,7 @@ class _Status(NamedTuple):
     norm: int
     is_new_trace: bool
     assigned: Assigned = Assigned()
+    outside: Sequence[Value] = ()
 
 
 class _Details(NamedTuple):
@@ -69,7 +71,11 @@ class _Details(NamedTuple):
 
 
 class AgreementChecker:
-    """Compares the numbers of a strategy's input that the checksum of each batch leaves out."""
+    """Compares the numbers of a strategy's input that the checksum of each batch leaves out.
+
+    Attributes:
+        refused: The outside variables of the steps that were refused for their values.
+    """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
@@ -80,6 +86,7 @@ class AgreementChecker:
         self._next_batch = 1
         self._metric_numbers = itertools.count()
         self._eager_metrics: dict[str, SummedMetrics] = {}
+        self.refused: list[OutsideVariables] = []
 
     @property
     def rank(self) -> int:
@@ -94,6 +101,8 @@ class AgreementChecker:
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
         """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
+        while self.refused:
+            self.refused.pop().read()
         arrays = [
             array
             for array in source_arrays(dataset)
@@ -165,10 +174,13 @@ class StepComparison:
 
     Attributes:
         metrics: The metric variables that the step sums over the ranks.
+        outside: The variables that it uses besides its model's; None once they were compared.
     """
 
     def __init__(self, checker: AgreementChecker, name: str) -> None:
         self.metrics = checker.metrics_of(name)
+        self.outside: OutsideVariables | None = None
+        self._outside_values: Sequence[Value] = ()
         self._assignments: Assignments | None = None
         self._handles: set[int] | None = None  # of the variables that the step uses, if known
         self._changed: list[tf.Variable] = []
@@ -217,26 +229,46 @@ class StepComparison:
                 [(portable_name(one), summarize(assigned_value(one))) for one in self._changed],
             )
         is_due = self._checker.is_due(norm) or self._is_new_trace or bool(self._assigned.metrics)
+        if self.outside is not None:
+            self._outside_values = self.outside.values()
+            is_due |= bool(self._outside_values)
         others = self._assigned.others
         return Request(is_due, json.dumps(others) if others else "")
 
     def run(self, norm: int, gather: GatherTexts) -> None:
         """Compares the input and the constants. This is a collective: every rank must call it."""
         own = _Status(
-            self._checksum, self._checker.checksum(), norm, self._is_new_trace, self._assigned
+            self._checksum,
+            self._checker.checksum(),
+            norm,
+            self._is_new_trace,
+            self._assigned,
+            self._outside_values,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
         self._checker.compare(statuses, gather)
         assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
         self.metrics.compare(assigned)
         check_assigned_values(assigned)
+        self._compare_outside(statuses)
         if any(status.is_new_trace for status in statuses):
             self._compare_constants(statuses, gather)
 
     def finish(self) -> None:
         self._is_new_trace = False
+        self.outside, self._outside_values = None, ()
         if self._assignments is not None:
             self._assignments.confirm(self._changed)
+
+    def _compare_outside(self, statuses: Sequence[_Status]) -> None:
+        # If this rank has nothing to compare, no variable is common to all.
+        if self.outside is None:
+            return
+        try:
+            self.outside.confirm(check_values([status.outside for status in statuses]))
+        except RankMismatchError:
+            self._checker.refused.append(self.outside)
+            raise
 
     def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         checksums = [status.step_checksum for status in statuses]
