@@ -111,6 +111,25 @@ def test_large_shards_keep_their_statistics_unless_they_are_unlike():
         assert_as_one_process(strategy, "grouped", lambda: train(GROUPED, 64))
 
 
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"))
+def test_single_batches_use_the_global_batch_also_after_a_mixed_one():
+    def single_batches():
+        model = build()
+        for x in (X, GROUPED):
+            model.train_on_batch(x[:64], Y[:64])
+        return dict(enumerate(model.get_weights()))
+
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(strategy, "single batches", single_batches)
+    if KERAS_3:  # `fit` has traces of its own, and so stays as fast
+        with strategy.scope():
+            model = build()
+            model.train_on_batch(X[:64], Y[:64])
+            model.fit(X, Y, 64, shuffle=False, verbose=0)
+        assert not strategy.extended.runner.has_global_outputs
+
+
 @pytest.mark.slow
 @pytest.mark.versioned
 @on_ranks(Layout(2, 1, "mpi"))
@@ -126,13 +145,16 @@ def test_batches_whose_size_shows_only_when_they_are_read():
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
-def test_a_sync_policy_refuses_small_shards_unless_they_are_accepted():
+def test_a_sync_policy_refuses_small_or_unlike_shards_unless_they_are_accepted():
     with tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(2)).scope():
         with refused(UnsupportedStepError, samples=31):
             train(X, 62)
+        with refused(UnsupportedStepError, samples=32):
+            train(GROUPED, 64)
         assert train(X, 64)
     with tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(2), sync_batch_norm=False).scope():
         assert train(X[:8], 4)
+        assert train(GROUPED, 64)
 
 
 def summaries(shards, *arrays):

@@ -87,7 +87,10 @@ class BatchNormChoice:
         """Returns whether a Keras method's steps, or the script's own, use the global batch."""
         if call is None or not self._is_auto or self._options.pipelined:
             return self._options.sync_batch_norm is True
-        if call.method in ("fit", "train_on_batch") and _ModelInfo(call.model).needs_global_batch:
+        # The script composes each such batch, as a GAN does of real and generated samples.
+        if call.method == "train_on_batch":
+            return True
+        if call.method == "fit" and _ModelInfo(call.model).needs_global_batch:
             return True
         size = global_size(call)
         if size is not None:
@@ -110,7 +113,7 @@ class BatchNormChoice:
         if not self.applies_to(call.model):
             return
         _ModelInfo(call.model).has_local_trace |= not synchronizes
-        if (size := global_size(call)) is not None:
+        if call.method == "fit" and (size := global_size(call)) is not None:
             self._traced_sizes[size] = self._is_small(size)
 
     def has_changed(self) -> bool:
@@ -120,9 +123,9 @@ class BatchNormChoice:
         return before != self._traced_sizes
 
     def before_single_batch(self, call: Call) -> None:
-        """Keeps a small batch of `train_on_batch` from reusing the trace of a larger one."""
+        """Keeps Keras 2's `train_on_batch` from sharing an unsynchronized trace with `fit`."""
         info = _ModelInfo(call.model)
-        if not info.needs_global_batch and self.applies_to(call.model) and self.synchronizes(call):
+        if not KERAS_3 and not info.needs_global_batch and self.applies_to(call.model):
             info.needs_global_batch = True
             call.model.train_function = None
 
@@ -205,10 +208,19 @@ class BatchNormChoice:
         # Not the smallest shard, since a rank may have no data of its own.
         samples = int(mixing.sample_counts(summaries).max())
         is_small = 0 < samples < MIN_SAMPLES
-        if not is_small and not (self._can_synchronize and mixing.are_unlike(summaries)):
+        if not is_small and not mixing.are_unlike(summaries):
             return
         if not self._can_synchronize:
-            raise small_shards_error(_unsynchronized(call.model), samples, "a sync policy")
+            if is_small:
+                raise small_shards_error(_unsynchronized(call.model), samples, "a sync policy")
+            raise UnsupportedStepError(
+                "The shards of the first batch have unlike samples, as when classes are grouped, "
+                "so batch normalization on each replica would cost accuracy, and a sync policy "
+                "cannot synchronize it. Shuffle the samples, freeze these layers or use "
+                "GroupNormalization. To accept it, give the strategy sync_batch_norm=False.",
+                samples=samples,
+                layers=_unsynchronized(call.model)[:5],
+            )
         info = _ModelInfo(call.model)
         if may_switch and not info.has_local_trace:
             info.needs_global_batch = True
