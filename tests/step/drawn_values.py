@@ -29,6 +29,10 @@ def in_loss(value, **options):
     return fit(lambda y, p: value * tf.square(y - p)[:, 0], **options)
 
 
+def beside_a_draw(value, **options):
+    return fit(lambda y, p: value * tf.square(y - p + np.random.normal())[:, 0], **options)
+
+
 def in_compiled_loss(value):
     in_loss(value, jit_compile=True)
 

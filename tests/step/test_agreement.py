@@ -37,6 +37,25 @@ def test_a_constant_that_differs_is_refused_unless_it_is_rounding():
         drawn_values.in_permutation(rank)
 
 
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_draw_during_the_trace_hides_no_constant():
+    rank = tfdist.distribute().rank
+    with is_refused("3 on rank 0, 4 on rank 1"):
+        drawn_values.beside_a_draw(3.0 + rank)
+
+    def draw_as_a_reader(x):
+        if rank == 0:
+            np.random.random()
+        return x * (3.0 + rank)
+
+    with is_refused("3 on rank 0, 4 on rank 1"):
+        drawn_values.fit(transform=drawn_values.as_layer(draw_as_a_reader))
+
+    # Rank 1 traces the last batch alone, and draws again.
+    model = drawn_values.beside_a_draw(3.0)
+    model.fit(FEATURES[:15], FEATURES[:15], 8, epochs=2, verbose=0)
+
+
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "tensorflow"))
 def test_constants_are_found_wherever_a_step_captures_them():

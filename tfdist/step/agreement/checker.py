@@ -39,8 +39,8 @@ _INTERVAL_GROWTH = 16
 _ADVICE = (
     "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
     "np.random.default_rng(0), or broadcast those of rank 0. Do not draw them from a generator "
-    "that Python input also uses, since only rank 0 reads that. If they differ on purpose, pass "
-    'check_input="off".'
+    "that Python input also uses, since only rank 0 reads that. Within a step, draw with "
+    'keras.random. If they differ on purpose, pass check_input="off".'
 )
 _UNEQUAL_SHARDS = (
     "The ranks have unequal shares of this batch: if the value depends on the batch size, compute "
@@ -61,6 +61,7 @@ class _Status(NamedTuple):
     is_new_trace: bool
     assigned: Assigned = Assigned()
     outside: Sequence[Value] = ()
+    has_drawn: bool = False
 
 
 class _Details(NamedTuple):
@@ -191,6 +192,7 @@ class StepComparison:
         self._checksum = 0
         self._batch_sizes: Sequence[int | None] = ()
         self._is_new_trace = False
+        self._has_drawn = False  # perhaps on another thread, which reads input
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
 
     def watch(self, assignments: Assignments, model: keras.Model | None) -> None:
@@ -212,9 +214,7 @@ class StepComparison:
             ops: What the step has traced.
             batch_sizes: The static size of each local shard; empty for the global batch.
         """
-        # Noise that Python draws within a step differs with each trace, in one process too.
-        if random_state().tobytes() != self._random_state:
-            return
+        self._has_drawn = random_state().tobytes() != self._random_state
         # On a shard, integers such as shapes and seeds differ by rank.
         self._constants = constants_of(ops, with_integers=not batch_sizes)
         self._checksum = _checksum(self._constants)
@@ -244,6 +244,7 @@ class StepComparison:
             self._is_new_trace,
             self._assigned,
             self._outside_values,
+            self._has_drawn,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
         self._checker.compare(statuses, gather)
@@ -251,7 +252,7 @@ class StepComparison:
         self.metrics.compare(assigned)
         check_assigned_values(assigned)
         self._compare_outside(statuses)
-        if any(status.is_new_trace for status in statuses):
+        if _are_traces_comparable(statuses):
             self._compare_constants(statuses, gather)
 
     def finish(self) -> None:
@@ -285,6 +286,16 @@ class StepComparison:
                 f"All ranks must run {self._name} with the same constants. {advice}",
                 differences=_describe(differing),
             )
+
+
+def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
+    """Returns whether a rank has a new trace, which must have the constants of the others."""
+    are_new = [status.is_new_trace for status in statuses]
+    # What Python draws within a step differs with each trace, in one process too. So a rank that
+    # traces such a step again, as for a short shard, cannot be held to the others' earlier traces.
+    if all(status.has_drawn for status in statuses):
+        return all(are_new)
+    return any(are_new)
 
 
 def _significant(differing: Sequence[tuple[int, Difference]]) -> list[tuple[int, Difference]]:
