@@ -13,6 +13,7 @@ from tests.programs import outside_fit as programs
 from tests.programs.outside_fit import after_each_batch, check, create_model, fit, step_of, X, Y
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks, run_on_ranks
+from tests.support.references import plain_reference
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.state.placement import is_sharded
 
@@ -76,6 +77,9 @@ def run_different_loops():
     model = create_model()
     step = tf.function(step_of(model, sgd()))
     step(tf.constant(X + rank))
+    with refused(tfdist.RankMismatchError, ranks=[1]):
+        model.predict(X, verbose=0)
+    strategy.broadcast(model)
     model.predict(X, verbose=0)
     step(tf.constant(X + rank))
     # The difference is reported even if the model is gone by then.
@@ -87,8 +91,39 @@ def run_different_loops():
 @pytest.mark.slow
 def test_ranks_learn_that_their_weights_differ():
     output = run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
-    assert output.count("Rank 1 continues with rank 0's weights") == 1
     assert output.count(DIFFERENT_AT_EXIT) == 1
+
+
+@pytest.mark.essential
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_distributed_step_discards_no_training_of_another_rank():
+    def trained(x):
+        model = create_model()
+        step_of(model, sgd())(tf.constant(x))
+        return model
+
+    expected = plain_reference("one undistributed step", lambda: trained(X)(X).numpy())
+    strategy = tfdist.distribute()
+    rank = strategy.rank
+
+    def check_predictions(model):
+        np.testing.assert_allclose(model.predict(X, verbose=0), expected, rtol=1e-4, atol=1e-5)
+
+    check_predictions(trained(X * np.float32(1 + 1e-6 * rank)))
+    check_predictions(trained(X) if strategy.is_chief else create_model())
+
+    model = trained(X + rank)
+    for step in (lambda: model.predict(X, verbose=0), lambda: tfdist.data_parallel(model.call)(X)):
+        with refused(tfdist.RankMismatchError, variable=..., ranks=[1]):
+            step()
+    strategy.broadcast(model)
+    check_predictions(model)
+
+    # The ranks have had equal weights by now.
+    step_of(model, sgd())(tf.constant(X + rank))
+    with refused(tfdist.RankMismatchError, variable=..., ranks=[1]):
+        model.predict(X, verbose=0)
+    strategy.broadcast(model)
 
 
 @pytest.mark.slow

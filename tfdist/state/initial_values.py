@@ -25,11 +25,13 @@ from tfdist._compat.variables import (
 )
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import ProcessGroup
+from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import Assignments, portable_name
 from tfdist.state.broadcast import broadcast_variables
 from tfdist.state.checksums import checksum, checksums_by_copy
 from tfdist.state.chunks import view_of
 from tfdist.state.store import assign, replicated
+from tfdist.state.summaries import are_alike, summarize_variable
 
 _log = logging.getLogger(__name__)
 # The words of each variable that a comparison reads if a thorough one follows anyway.
@@ -66,15 +68,17 @@ class UndistributedUpdates:
                 copy = first_copy(variable)
                 self._updated[id(copy)] = (weakref.ref(variable), copy)
 
-    def forget(self, variables: list[tf.Variable]) -> list[tf.Variable]:
-        """Stops tracking variables that ranks will make equal; returns those that were tracked."""
+    def trained(self, variables: list[tf.Variable]) -> list[tf.Variable]:
+        """Returns those of some variables that are tracked."""
         if not self._updated:
             return []
         self._release_deleted()
-        tracked = [variable for variable in variables if id(first_copy(variable)) in self._updated]
-        for variable in tracked:
+        return [variable for variable in variables if id(first_copy(variable)) in self._updated]
+
+    def forget(self, variables: list[tf.Variable]) -> None:
+        """Stops tracking variables that ranks will make equal."""
+        for variable in self.trained(variables):
             self._updated.pop(id(first_copy(variable)), None)
-        return tracked
 
     def checksum(self) -> int:
         """Returns a 32-bit checksum of the tracked weights; 0 if there are none."""
@@ -110,7 +114,10 @@ class InitialValues:
         self._new = [reference for reference in self._new if reference() is not variable]
 
     def broadcast_new(self) -> None:
-        """Broadcasts rank 0's values of the variables that were created since the last call."""
+        """Broadcasts rank 0's values of the variables that were created since the last call.
+
+        Like `compare`, it raises rather than discard what another rank has trained on its own.
+        """
         if not self._new:
             return
         call = current_call()
@@ -129,18 +136,9 @@ class InitialValues:
                 # ranks.
                 used = {id(variable) for variable in all_variables(call.model)}
                 alive = [variable for variable in alive if id(variable) in used]
+            self._broadcast(alive, on_devices=True, may_discard=False)
             chosen = {id(variable) for variable in alive}
             self._new = [ref for ref in self._new if ref() is not None and id(ref()) not in chosen]
-            trained = self.undistributed.forget(alive)
-            before = _checksum(trained)
-            self.broadcast(alive, on_devices=True)
-            if _checksum(trained) != before:
-                _log.warning(
-                    "Rank %d continues with rank 0's weights: its own differed after an "
-                    "undistributed training loop. Decorate the loop's step with "
-                    "@tfdist.data_parallel.",
-                    self._group.rank,
-                )
 
     def forget_optimizer_state(self, model: keras.Model) -> None:
         """Cancels the broadcast of a model's optimizer state, which a new worker has received.
@@ -159,10 +157,9 @@ class InitialValues:
         All ranks must have the same variables. Unless `is_thorough`, only the first elements of
         each are compared, provided that no rank has trained them outside of steps.
         """
-        variables, rate = variables_and_rate(model)
-        was_trained = bool(self.undistributed.forget(variables))
-        variables = [v for v in replicated(variables) if total_of(v) is None]  # no metrics
-        self.assignments.mark_equal(variables)
+        listed, rate = variables_and_rate(model)
+        was_trained = bool(self.undistributed.trained(listed))
+        variables = [v for v in replicated(listed) if total_of(v) is None]  # no metrics
         rates = [variable for variable in variables if variable is rate]
         rest = [variable for variable in variables if variable is not rate]
         max_words = None if is_thorough else _COMPARED
@@ -173,6 +170,10 @@ class InitialValues:
             return
         by_rank = gathered[:, :-1]
         differs = by_rank != by_rank[0]
+        if differs[:, 0].any() and gathered[1:, -1].any():
+            self._check_discarded(variables)
+        self.undistributed.forget(listed)
+        self.assignments.mark_equal(variables)
         if not differs.any():
             return
         if differs[:, 0].any():
@@ -225,17 +226,59 @@ class InitialValues:
 
         `on_devices` avoids host memory but sends more, which would slow down sync policies.
         """
+        self._broadcast(variables, on_devices=on_devices, may_discard=True)
+
+    def _broadcast(
+        self, variables: list[tf.Variable], *, on_devices: bool, may_discard: bool
+    ) -> None:
+        sent = replicated(variables) if self._group.active_world.size > 1 else []
+        if sent:
+            shapes = ", ".join(f"{portable_name(one)} {tuple(one.shape)}" for one in sent)
+            has_trained = self._group.rank > 0 and bool(self.undistributed.trained(sent))
+            num_trained = self._group.barrier(
+                lambda: f"receive rank 0's values of {len(sent)} variables: {shapes}",
+                int(has_trained),
+            )
+            if not may_discard and int(num_trained):
+                self._check_discarded(sent)
         self.undistributed.forget(variables)
         self.assignments.mark_equal(variables)
-        variables = replicated(variables)
-        if self._group.active_world.size == 1 or not variables:
+        if sent:
+            self._send(sent, on_devices=on_devices)
+
+    def _check_discarded(self, variables: list[tf.Variable]) -> None:
+        """Raises if rank 0's values would replace what another rank has trained on its own.
+
+        This is a collective: every rank must call it, with the same variables.
+        """
+        trained = set(map(id, self.undistributed.trained(variables)))
+        flags = np.array([id(variable) in trained for variable in variables], np.int64)
+        are_trained = self._group.all_gather_stacked(flags, "find the weights that ranks trained")
+        indices = np.flatnonzero(are_trained[1:].any(0)).tolist()
+        if not indices:
             return
-        shapes = ", ".join(
-            f"{portable_name(variable)} {tuple(variable.shape)}" for variable in variables
-        )
-        self._group.barrier(
-            lambda: f"receive rank 0's values of {len(variables)} variables: {shapes}"
-        )
+        own = [summarize_variable(variables[index]) for index in indices]
+        numbers = np.array([number for summary in own for number in summary.numbers], np.float64)
+        by_rank = self._group.all_gather_stacked(numbers, "compare the weights that ranks trained")
+        ends = np.cumsum([len(summary.numbers) for summary in own])[:-1]
+        for index, summary, part in zip(indices, own, np.split(by_rank, ends, 1), strict=True):
+            first, *others = (summary._replace(numbers=row) for row in part.tolist())
+            ranks = [
+                rank
+                for rank, other in enumerate(others, 1)
+                if are_trained[rank, index] and not are_alike(first, other)
+            ]
+            if ranks:
+                raise RankMismatchError(
+                    "Ranks have trained weights in an undistributed loop, and got other values "
+                    "than rank 0 has, so continuing would discard their training. Decorate the "
+                    "loop's step with @tfdist.data_parallel. To continue with rank 0's weights, "
+                    "call `strategy.broadcast(model, optimizer)` on all ranks after the loop.",
+                    variable=portable_name(variables[index]),
+                    ranks=ranks,
+                )
+
+    def _send(self, variables: list[tf.Variable], *, on_devices: bool) -> None:
         without_metrics = [variable for variable in variables if total_of(variable) is None]
         broadcast_variables(without_metrics, self._group, on_devices=on_devices)
         for variable in variables:
