@@ -124,18 +124,15 @@ class InitialValues:
         if call is None and self._group.active_world.has_peers:
             gc.collect()  # unreferenced variables must be gone on all ranks alike
         with tf.init_scope():
-            # Variables that the step being traced initializes in its first run are left for a later
-            # call.
-            alive = [
-                v
-                for v in (ref() for ref in self._new)
-                if v is not None and v.values[0].is_initialized()
-            ]
+            alive = [v for v in (ref() for ref in self._new) if v is not None]
             if call is not None:
                 # A rank may have created other models too; only this one is known to be on all
                 # ranks.
                 used = {id(variable) for variable in all_variables(call.model)}
                 alive = [variable for variable in alive if id(variable) in used]
+            # Variables that the step being traced initializes in its first run are left for a later
+            # call. Only the chosen ones are asked, since an eager step records all that it touches.
+            alive = [variable for variable in alive if variable.values[0].is_initialized()]
             self._broadcast(alive, on_devices=True, may_discard=False)
             chosen = {id(variable) for variable in alive}
             self._new = [ref for ref in self._new if ref() is not None and id(ref()) not in chosen]
