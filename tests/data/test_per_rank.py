@@ -13,6 +13,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import UnsupportedError
 
 Dataset = tf.data.Dataset
@@ -167,13 +168,13 @@ def test_a_function_that_does_not_shard_is_refused():
     def augment(number, _):
         return tf.random.uniform([3], seed=strategy.rank), tf.argmax(number)
 
-    records = tf.data.TFRecordDataset(files()).map(decode).map(augment).batch(4)
+    records = tf.data.TFRecordDataset(files()).map(decode).map(augment).repeat().batch(32)
     with refused(UnsupportedError, same="first batch"):
         next(iter(from_function(strategy, records)))
-    with refused(UnsupportedError, same="first batch"):
-        counting_model(strategy).fit(
-            from_function(strategy, generated(EYE)), steps_per_epoch=2, shuffle=False, verbose=0
-        )
+    if KERAS_3:  # the `fit` of Keras 2 reads within a `tf.function`
+        data = from_function(strategy, generated(EYE))
+        with refused(UnsupportedError, same="first batch"):
+            counting_model(strategy).fit(data, steps_per_epoch=2, shuffle=False, verbose=0)
     next(iter(from_function(tfdist.HierarchicalStrategy(check_input="off"), samples(EYE))))
 
 
@@ -192,6 +193,8 @@ def test_a_function_may_give_constant_data_or_shard_out_of_sight():
         samples(np.ones_like(EYE)),
         Dataset.from_tensors((EYE, EYE)).repeat().prefetch(1),
         Dataset.range(8).map(lambda _: EYE[0]).batch(4),
+        Dataset.range(8).map(lambda _: EYE[0]).batch(1),
+        Dataset.from_tensor_slices(EYE).batch(4).map(lambda x: tf.split(x, 2)[strategy.rank]),
         generated(own),
         Dataset.range(8).map(look_up).batch(4),
         samples(EYE).map(lambda x, y: (x + offset, y)),

@@ -207,12 +207,12 @@ class Scaled(keras.layers.Layer):
     def __init__(self, counts):
         super().__init__(name="scaled")
         self.counts = counts
-        self.scale = tf.Variable(1.0, trainable=False)
+        self.scales = [tf.Variable(1.0, trainable=False)]
 
     def call(self, x):
         if self.counts:
-            self.scale.assign_add(1.0)
-        return x * self.scale
+            self.scales[0].assign_add(1.0)
+        return x * self.scales[0]
 
 
 @on_ranks(Layout(1, 1), Layout(1, 2))

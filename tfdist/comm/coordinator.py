@@ -84,6 +84,7 @@ class Coordinator:
         common_next_batch: That hash if all ranks had it, as of the last barrier; otherwise 0.
         state: A text that describes what this rank has changed since its last step.
         is_state_equal: Whether all ranks had the same `state`, as of the last barrier.
+        owner: The thread that trains. Under Ray Train, that is not the main thread.
         monitor: Watches for ranks that stall or fail.
         serve: Called on all ranks together when some have made a `request`, with the text of each
             rank; empty for none.
@@ -92,6 +93,7 @@ class Coordinator:
     def __init__(self, control: ControlPlane, *, is_elastic: bool = False) -> None:
         self._control = control
         self.is_elastic = is_elastic
+        self.owner = threading.current_thread()
         self.advice = SAME_STEPS
         self._is_closed = control.size == 1 and not is_elastic
         self._end = ""  # why no barrier can succeed any more
@@ -472,10 +474,9 @@ class Coordinator:
         atexit.register(self.monitor.stop)
         atexit.register(self._leave_at_exit)
         os.register_at_fork(after_in_child=self._forget_in_child)
-        owner = threading.current_thread()
-        if owner is not threading.main_thread():
+        if self.owner is not threading.main_thread():
             threading.Thread(
-                target=self._leave_after, args=(owner,), daemon=True, name="tfdist-leave"
+                target=self._leave_after, args=(self.owner,), daemon=True, name="tfdist-leave"
             ).start()
 
     def _forget_in_child(self) -> None:

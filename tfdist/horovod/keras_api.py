@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 import tensorflow as tf
 
-from tfdist._compat.keras_version import keras
+from tfdist._compat.keras_version import keras, keras_module
 from tfdist.errors import CheckpointError
 from tfdist.horovod import collectives
 from tfdist.horovod.gradients import GradientReducer
@@ -109,9 +109,11 @@ def _restore_from_h5(model: keras.Model, path: str) -> None:
     """Gives a model's new optimizer the state in an `.h5` file, which Keras 3 only writes."""
     import h5py
 
+    h5 = keras_module("src.legacy.saving.legacy_h5_format")
     with tf.io.gfile.GFile(path, "rb") as stream, h5py.File(stream, "r") as file:
         group = file.get("optimizer_weights")
-        values = [] if group is None else [group[name][()] for name in group.attrs["weight_names"]]
+        names = [] if group is None else h5.load_attributes_from_hdf5_group(group, "weight_names")
+        values = [group[name][()] for name in names]
     if not values:
         return
     optimizer = model.optimizer

@@ -108,11 +108,11 @@ def write_in_turn(strategy: tf.distribute.Strategy, url: str, write: Callable[[]
         write()
         return
     is_out_of_step = runner_of(strategy).sync.has_local_steps and current_call() is not None
-    is_main = threading.current_thread() is threading.main_thread()
-    if world.is_elastic or is_out_of_step or not is_main:
+    is_on_other_thread = threading.current_thread() is not strategy._coordinator.owner
+    if world.is_elastic or is_out_of_step or is_on_other_thread:
         raise UnsupportedError(
             "Ranks that save to a URL must take turns, and cannot do so in an elastic job, during "
-            "`fit` with a `sync` policy, or outside the main thread. Save under "
+            "`fit` with a `sync` policy, or on another thread than training. Save under "
             "`if strategy.is_chief`, or to a local path.",
             url=url,
             rank=world.rank,

@@ -111,6 +111,8 @@ def checksum_of_pipeline(dataset: tf.data.Dataset) -> int:
             parts += [kind_of(source), *(int(fingerprint_of(one, "all")) for one in eager)]
         constants = (op.get_attr("value") for op in operations(source) if op.type == "Const")
         parts += [zlib.crc32(constant.SerializeToString()) for constant in constants]
+        # `tf.split(batch, size)[rank]` differs between ranks only in the output that it takes.
+        parts += [tensor.value_index for op in operations(source) for tensor in op.inputs]
     return zlib.crc32(repr(parts).encode())
 
 

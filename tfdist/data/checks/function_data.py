@@ -33,6 +33,7 @@ _IN_MEMORY = ("range", "tensor", "tensor_slice")
 # `from_tensors`, and the transformations that make no different elements from equal ones.
 _CONSTANT = ("tensor", "batch", "cache", "map", "options", "prefetch", "repeat", "shuffle", "take")
 _HANDLES = (tf.resource, tf.variant)
+_MIN_LABELS = 32  # fewer may be equal on all ranks by chance
 
 
 def check_function_data(dataset: tf.data.Dataset, group: ProcessGroup) -> BatchCheck | None:
@@ -84,7 +85,7 @@ def _has_strings(source: tf.data.Dataset) -> bool:
 
 def _has_equal_rows(tensor: tf.Tensor) -> bool:
     if not tensor.shape.rank or tensor.shape[0] < 2:
-        return False
+        return True
     with tf.device("CPU:0"):
         return all(bool(tf.reduce_all(rows == tensor[:1])) for rows in (tensor[:2], tensor))
 
@@ -94,10 +95,11 @@ def _check_batch(shards: Sequence[object], group: ProcessGroup, *, by_labels: bo
     parts = tf.nest.flatten(shards, expand_composites=True)
     tensors = [one for one in parts if isinstance(one, tf.Tensor) and one.dtype not in _HANDLES]
     varying = [tensor for tensor in tensors if not _has_equal_rows(tensor)]
+    num_labels = sum(one.shape.num_elements() for one in varying if not one.dtype.is_floating)
     with tf.device("CPU:0"):
         if not varying:
             checksum = group.rank
-        elif by_labels:
+        elif by_labels and num_labels >= _MIN_LABELS:
             checksum = int(fingerprint_of(varying, "all"))
         else:
             checksum = int(joined([fingerprint_of(tensor, "all") for tensor in tensors]))

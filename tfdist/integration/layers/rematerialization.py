@@ -173,7 +173,7 @@ def _assigns_plain_variable(layer: object, version: int) -> bool:
     """
     if tf.executing_eagerly() or not isinstance(layer, keras.Layer):
         return False
-    held = tf.train.TrackableView(layer).descendants()
+    held = keras.tree.flatten([list(vars(one).values()) for one in layer._flatten_layers()])
     variables = [part for part in held if isinstance(part, tf.Variable)]
     if not variables:
         return False
