@@ -54,6 +54,7 @@ def test_a_draw_during_the_trace_hides_no_constant():
     # Rank 1 traces the last batch alone, and draws again.
     model = drawn_values.beside_a_draw(3.0)
     model.fit(FEATURES[:15], FEATURES[:15], 8, epochs=2, verbose=0)
+    model.evaluate(FEATURES[:8], FEATURES[:8], verbose=0)
 
 
 @pytest.mark.slow

@@ -100,6 +100,13 @@ def test_a_teacher_from_before_the_strategy_and_other_kinds_of_steps():
     strategy.broadcast(early)
     fit(student_of(early))
 
+    student = student_of(late)
+    with is_refused():
+        student.train_on_batch(X, X)
+    if not strategy.is_chief:
+        load(late)
+    student.train_on_batch(X, X)
+
 
 @pytest.mark.slow
 @on_ranks(Layout(2, 2, "mpi"))

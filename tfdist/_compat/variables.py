@@ -155,7 +155,8 @@ def settings_of(model: keras.Model) -> list[tf.Variable]:
     """Returns the variables in which Keras 2 keeps arguments, and counts steps."""
     names = ("_steps_per_execution", "_train_counter", "_test_counter", "_predict_counter")
     values = [vars(model).get(name) for name in names]
-    for optimizer in optimizers_of(model):
+    is_compiled = getattr(model, "optimizer", None) is not None
+    for optimizer in optimizers_of(model) if is_compiled else ():
         for inner in nested(optimizer):
             values += vars(inner).get("_hyper", {}).values()
     return [value for value in values if isinstance(value, tf.Variable)]

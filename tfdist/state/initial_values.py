@@ -270,7 +270,8 @@ class InitialValues:
                     "Ranks have trained weights in an undistributed loop, and got other values "
                     "than rank 0 has, so continuing would discard their training. Decorate the "
                     "loop's step with @tfdist.data_parallel. To continue with rank 0's weights, "
-                    "call `strategy.broadcast(model, optimizer)` on all ranks after the loop.",
+                    "as when it has loaded others after the loop, call "
+                    "`strategy.broadcast(model, optimizer)` on all ranks.",
                     variable=portable_name(variables[index]),
                     ranks=ranks,
                 )

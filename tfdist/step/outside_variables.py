@@ -26,9 +26,7 @@ def outside_variables(model: keras.Model, graph: tf.Graph, store: StateStore) ->
     Shards are left out, also those of other models: they differ by rank.
     """
     handles = {id(one): one for one in captured_variables(graph).values() if not is_internal(one)}
-    listed = training_variables_of(model)
-    if getattr(model, "optimizer", None) is not None:
-        listed += settings_of(model)
+    listed = training_variables_of(model) + settings_of(model)
     buffers = [copy for variable in listed for copy in copies(variable)]
     for variable in (*listed, *store.variables):
         buffers += placement_of(variable).other_buffers()

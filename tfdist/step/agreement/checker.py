@@ -61,7 +61,7 @@ class _Status(NamedTuple):
     is_new_trace: bool
     assigned: Assigned = Assigned()
     outside: Sequence[Value] = ()
-    has_drawn: bool = False
+    after_draws: int | None = None
 
 
 class _Details(NamedTuple):
@@ -100,10 +100,13 @@ class AgreementChecker:
             return self._eager_metrics.setdefault(step_name, metrics)
         return metrics
 
-    def add_dataset(self, dataset: tf.data.Dataset) -> None:
-        """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
+    def reread_refused(self) -> None:
+        """Reads the outside variables of refused steps, which the script may have corrected."""
         while self.refused:
             self.refused.pop().read()
+
+    def add_dataset(self, dataset: tf.data.Dataset) -> None:
+        """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
         arrays = [
             array
             for array in source_arrays(dataset)
@@ -192,7 +195,8 @@ class StepComparison:
         self._checksum = 0
         self._batch_sizes: Sequence[int | None] = ()
         self._is_new_trace = False
-        self._has_drawn = False  # perhaps on another thread, which reads input
+        # A checksum of the global generators, if the trace or a thread that reads input has drawn.
+        self._after_draws: int | None = None
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
 
     def watch(self, assignments: Assignments, model: keras.Model | None) -> None:
@@ -214,7 +218,8 @@ class StepComparison:
             ops: What the step has traced.
             batch_sizes: The static size of each local shard; empty for the global batch.
         """
-        self._has_drawn = random_state().tobytes() != self._random_state
+        state = random_state().tobytes()
+        self._after_draws = None if state == self._random_state else zlib.crc32(state)
         # On a shard, integers such as shapes and seeds differ by rank.
         self._constants = constants_of(ops, with_integers=not batch_sizes)
         self._checksum = _checksum(self._constants)
@@ -244,16 +249,15 @@ class StepComparison:
             self._is_new_trace,
             self._assigned,
             self._outside_values,
-            self._has_drawn,
+            self._after_draws,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
-        self._checker.compare(statuses, gather)
-        assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
-        self.metrics.compare(assigned)
-        check_assigned_values(assigned)
-        self._compare_outside(statuses)
-        if _are_traces_comparable(statuses):
-            self._compare_constants(statuses, gather)
+        try:
+            self._compare(statuses, gather)
+        except RankMismatchError:
+            if self.outside is not None:
+                self._checker.refused.append(self.outside)
+            raise
 
     def finish(self) -> None:
         self._is_new_trace = False
@@ -261,15 +265,16 @@ class StepComparison:
         if self._assignments is not None:
             self._assignments.confirm(self._changed)
 
-    def _compare_outside(self, statuses: Sequence[_Status]) -> None:
+    def _compare(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
+        self._checker.compare(statuses, gather)
+        assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
+        self.metrics.compare(assigned)
+        check_assigned_values(assigned)
         # If this rank has nothing to compare, no variable is common to all.
-        if self.outside is None:
-            return
-        try:
+        if self.outside is not None:
             self.outside.confirm(check_values([status.outside for status in statuses]))
-        except RankMismatchError:
-            self._checker.refused.append(self.outside)
-            raise
+        if _are_traces_comparable(statuses):
+            self._compare_constants(statuses, gather)
 
     def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         checksums = [status.step_checksum for status in statuses]
@@ -290,12 +295,11 @@ class StepComparison:
 
 def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
     """Returns whether a rank has a new trace, which must have the constants of the others."""
-    are_new = [status.is_new_trace for status in statuses]
-    # What Python draws within a step differs with each trace, in one process too. So a rank that
-    # traces such a step again, as for a short shard, cannot be held to the others' earlier traces.
-    if all(status.has_drawn for status in statuses):
-        return all(are_new)
-    return any(are_new)
+    # What Python draws within a step differs with each trace, in one process too. Once a rank has
+    # traced such a step alone, as for a short shard, it draws other numbers than the others.
+    states = {status.after_draws for status in statuses}
+    have_drawn_apart = None not in states and len(states) > 1
+    return any(status.is_new_trace for status in statuses) and not have_drawn_apart
 
 
 def _significant(differing: Sequence[tuple[int, Difference]]) -> list[tuple[int, Difference]]:
