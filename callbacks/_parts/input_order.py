@@ -14,7 +14,7 @@ import tensorflow as tf
 from tensorflow.python.eager import context
 
 from tfdist._compat.calls import Call
-from tfdist.callbacks._parts.run_identity import seeds_advice
+from tfdist.callbacks._parts.run_identity import declared_batch_size, seeds_advice
 from tfdist.comm.process_group import group_of
 from tfdist.data.analysis.chain import calls_python, sources, static_batch_size
 from tfdist.data.checks.summary import are_close, numbers_of_samples
@@ -78,8 +78,7 @@ class InputOrder:
     @property
     def batch_size(self) -> int | None:
         """The batch size that `fit` or its dataset declares."""
-        size: int | None = self._fixed["batch_size"]
-        return size
+        return declared_batch_size({**self._fixed, "per_rank": self._per_rank})
 
     @property
     def may_not_repeat(self) -> bool:

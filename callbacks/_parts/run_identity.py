@@ -59,6 +59,7 @@ class RunIdentity:
     ) -> None:
         self._call = call
         self._batch_size = batch_size
+        self._replicas = runner_of(call.model.distribute_strategy).group.global_world.num_replicas
         self._is_first_fit = False  # of this process in this run; unknown on a joining worker
         self._directory = directory
         self._id = secrets.token_hex(6)
@@ -79,6 +80,7 @@ class RunIdentity:
             "seeds": job_seeds.first_seeds(),
             "versions": _VERSION,
             "is_first_fit": self._is_first_fit,
+            "replicas": self._replicas,
         }
 
     def check(self, about: About, *, is_over: bool) -> None:
@@ -137,8 +139,11 @@ class RunIdentity:
         """Refuses to pass off the weights of a finished run as those of an edited script."""
         if about.get("run", {}).get("versions") != _VERSION:
             return  # the configs of layers differ between versions
-        # A script may scale its learning rate, batch size and schedules by the number of ranks.
-        has_same_size = about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
+        # A script may scale its learning rate, batch size and schedules by the size of the job.
+        has_same_size = (
+            about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
+            and about["run"].get("replicas", self._replicas) == self._replicas
+        )
         names = (*_MODEL_SETTINGS, "optimizer") if has_same_size else _MODEL_SETTINGS
         saved = about.get("script", self._fit.settings)
         then, now = (
@@ -146,7 +151,9 @@ class RunIdentity:
             for settings in (saved, self._fit.settings)
         )
         if not self._may_be_of_later_fit(about):
-            saved_size = about.get("order", {}).get("batch_size", self._batch_size)
+            saved_size = (
+                declared_batch_size(about["order"]) if "order" in about else self._batch_size
+            )
             then["fit"] = _fit_settings(saved, saved_size, has_same_size=has_same_size)
             now["fit"] = _fit_settings(
                 self._fit.settings, self._batch_size, has_same_size=has_same_size
@@ -169,6 +176,7 @@ class RunIdentity:
         """Continues the run of a checkpoint, or begins a new one."""
         if about is not None:
             self._id = _id_of(about)
+            job_seeds.note_resumption()
         self._is_first_fit = self._key(self._id) not in _earlier_fits
         _earlier_fits[self._key(self._id)] = self._fit
 
@@ -226,6 +234,13 @@ def _fit_settings(script: About, batch_size: int | None, *, has_same_size: bool)
             not in (*_OBSERVERS, *savers)
         ],
     }
+
+
+def declared_batch_size(order: About) -> int | None:
+    """Returns the batch size in a description of the input; of per-rank data, that of rank 0."""
+    per_rank = order.get("per_rank")
+    size: int | None = (per_rank[0] if per_rank else order)["batch_size"]
+    return size
 
 
 def _selected(settings: About, names: Iterable[str]) -> About:

@@ -278,3 +278,27 @@ def test_per_rank_data_is_refused_after_other_unseeded_draws(tmp_path):
     with refused(CheckpointError, difference=...):
         start(2, 2)
     assert start(1, 2) == [1]
+
+
+@pytest.mark.slow
+def test_the_random_state_of_one_checkpoint_does_not_refuse_the_next_fit(tmp_path):
+    def start(entropy, epochs):
+        models = {name: model_of(sgd) for name in ("first", "second")}
+        np.random.set_bit_generator(np.random.MT19937(entropy))  # as in a new process
+        with mock.patch.object(job_seeds, "_starts", [job_seeds._Start(job_seeds.own_seeds())]):
+            return [
+                fit_with(tmp_path / name, model, **own_data(), epochs=epochs)
+                for name, model in models.items()
+            ]
+
+    start(1, 1)
+    assert start(2, 2) == [[1], [1]]
+
+
+@pytest.mark.slow
+def test_a_finished_run_on_per_rank_data_is_refused_with_another_batch_size(tmp_path):
+    arguments = own_data()
+    fit_with(tmp_path, **arguments)
+    arguments["x"] = arguments["x"].unbatch().batch(6)
+    with refused(CheckpointError, changes=["fit.batch_size was 12, is 6"]):
+        fit_with(tmp_path, **arguments)

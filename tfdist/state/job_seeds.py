@@ -32,12 +32,15 @@ class _Start:
 
     Attributes:
         state: That of all generators, when the script went on.
+        had_drawn: Whether the script had drawn from NumPy when a checkpoint first replaced the
+            generator's state; None until then.
     """
 
     seeds: str
     is_numpy_seeded: bool = False
     is_tensorflow_seeded: bool = False
     state: str = ""
+    had_drawn: bool | None = None
 
 
 _starts: list[_Start] = []  # at most one; process-wide, as the generators are
@@ -65,8 +68,20 @@ def has_other_draws(stored: str) -> bool:
     if not stored or not _starts or _now("").is_numpy_seeded:
         return False
     then, own = (numpy_part(decode(seeds)[0]) for seeds in (stored, _starts[0].seeds))
-    has_drawn = not np.array_equal(own, numpy_part(random_state()))
-    return has_drawn and not np.array_equal(then, own)
+    return _has_drawn() and not np.array_equal(then, own)
+
+
+def note_resumption() -> None:
+    """Keeps a later `fit` from taking the random state of a checkpoint for the script's draws."""
+    if _starts:
+        _starts[0].had_drawn = _has_drawn()
+
+
+def _has_drawn() -> bool:
+    start = _starts[0]
+    if start.had_drawn is not None:
+        return start.had_drawn
+    return not np.array_equal(numpy_part(decode(start.seeds)[0]), numpy_part(random_state()))
 
 
 def _now(seeds: str) -> _Start:
