@@ -13,8 +13,9 @@ from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import RankMismatchError, UnsupportedError
+from tfdist.state.summaries import summarize
 from tfdist.step.agreement import checker
-from tfdist.step.agreement.constants import Constant, differences, summarize
+from tfdist.step.agreement.constants import Constant, differences
 
 Dataset = tf.data.Dataset
 LABELS = np.arange(16)[:, None]
@@ -34,6 +35,26 @@ def test_a_constant_that_differs_is_refused_unless_it_is_rounding():
         drawn_values.in_loss(3.0 + 0.01 * rank)
     with is_refused(r"an array of shape \(16,\)"):
         drawn_values.in_permutation(rank)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_draw_during_the_trace_hides_no_constant():
+    rank = tfdist.distribute().rank
+    with is_refused("3 on rank 0, 4 on rank 1"):
+        drawn_values.beside_a_draw(3.0 + rank)
+
+    def draw_as_a_reader(x):
+        if rank == 0:
+            np.random.random()
+        return x * (3.0 + rank)
+
+    with is_refused("3 on rank 0, 4 on rank 1"):
+        drawn_values.fit(transform=drawn_values.as_layer(draw_as_a_reader))
+
+    # Rank 1 traces the last batch alone, and draws again.
+    model = drawn_values.beside_a_draw(3.0)
+    model.fit(FEATURES[:15], FEATURES[:15], 8, epochs=2, verbose=0)
+    model.evaluate(FEATURES[:8], FEATURES[:8], verbose=0)
 
 
 @pytest.mark.slow

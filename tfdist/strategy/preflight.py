@@ -56,7 +56,7 @@ class Preflight:
             component.on_fit_ready(arguments)
 
     def after_fit(self, model: keras.Model, *, completed: bool) -> None:
-        """Leaves all ranks with the same state, unless an error has ended it."""
+        """Leaves all ranks with the same state, unless an error has ended `fit`."""
         for component in self._runner.components:
             component.on_fit_end(model, completed=completed)
         if completed:
@@ -85,7 +85,7 @@ class Preflight:
             component.on_train_on_batch(call)
 
     def before_dataset(self, dataset: tf.data.Dataset | None) -> None:
-        """Compares the ranks before a dataset is read, and gives all the same weights."""
+        """Compares the ranks before a dataset is read, and gives all ranks the same weights."""
         call = current_call()
         runner = self._runner
         is_client = runner.sync.has_client_data and is_trained_on(call)
@@ -152,6 +152,8 @@ class Preflight:
     def _compare_input(self, dataset: tf.data.Dataset | None) -> None:
         """Has the next step compare the floats of a dataset that all ranks should have."""
         runner = self._runner
+        if tf.executing_eagerly():
+            runner.agreement.reread_refused()
         if dataset is None or is_per_rank(dataset) or runner.sync.has_client_data:
             return
         if runner.compares_values and tf.executing_eagerly():

@@ -22,6 +22,7 @@ from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import assigned_value, Assignments, handle_id, portable_name
 from tfdist.state.initial_values import variables_and_rate
 from tfdist.state.random_states import random_state
+from tfdist.state.summaries import summarize, summarize_in_full, Summary
 from tfdist.step.agreement.assignments import Assigned, check_assigned_values, SummedMetrics
 from tfdist.step.agreement.constants import (
     Constant,
@@ -30,18 +31,16 @@ from tfdist.step.agreement.constants import (
     differences,
     MAX_LINES,
     origin_of,
-    summarize,
-    summarize_in_full,
-    Summary,
 )
+from tfdist.step.agreement.outside import check_values, OutsideVariables, Value
 
 _NORM_TOLERANCE = 3  # in units of the last of 12 significant bits
 _INTERVAL_GROWTH = 16
 _ADVICE = (
     "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
     "np.random.default_rng(0), or broadcast those of rank 0. Do not draw them from a generator "
-    "that Python input also uses, since only rank 0 reads that. If they differ on purpose, pass "
-    'check_input="off".'
+    "that Python input also uses, since only rank 0 reads that. Within a step, draw with "
+    'keras.random. If they differ on purpose, pass check_input="off".'
 )
 _UNEQUAL_SHARDS = (
     "The ranks have unequal shares of this batch: if the value depends on the batch size, compute "
@@ -61,6 +60,8 @@ class _Status(NamedTuple):
     norm: int
     is_new_trace: bool
     assigned: Assigned = Assigned()
+    outside: Sequence[Value] = ()
+    after_draws: int | None = None
 
 
 class _Details(NamedTuple):
@@ -71,7 +72,11 @@ class _Details(NamedTuple):
 
 
 class AgreementChecker:
-    """Compares the numbers of a strategy's input that the checksum of each batch leaves out."""
+    """Compares the numbers of a strategy's input that the checksum of each batch leaves out.
+
+    Attributes:
+        refused: The outside variables of the steps that were refused for their values.
+    """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
@@ -82,6 +87,7 @@ class AgreementChecker:
         self._next_batch = 1
         self._metric_numbers = itertools.count()
         self._eager_metrics: dict[str, SummedMetrics] = {}
+        self.refused: list[OutsideVariables] = []
 
     @property
     def rank(self) -> int:
@@ -93,6 +99,11 @@ class AgreementChecker:
         if tf.executing_eagerly():
             return self._eager_metrics.setdefault(step_name, metrics)
         return metrics
+
+    def reread_refused(self) -> None:
+        """Reads the outside variables of refused steps, which the script may have corrected."""
+        while self.refused:
+            self.refused.pop().read()
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
         """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
@@ -167,10 +178,13 @@ class StepComparison:
 
     Attributes:
         metrics: The metric variables that the step sums over the ranks.
+        outside: The variables that it uses besides its model's; None once they were compared.
     """
 
     def __init__(self, checker: AgreementChecker, name: str) -> None:
         self.metrics = checker.metrics_of(name)
+        self.outside: OutsideVariables | None = None
+        self._outside_values: Sequence[Value] = ()
         self._assignments: Assignments | None = None
         self._handles: set[int] | None = None  # of the variables that the step uses, if known
         self._changed: list[tf.Variable] = []
@@ -181,6 +195,8 @@ class StepComparison:
         self._checksum = 0
         self._batch_sizes: Sequence[int | None] = ()
         self._is_new_trace = False
+        # A checksum of the global generators, if the trace or a thread that reads input has drawn.
+        self._after_draws: int | None = None
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
 
     def watch(self, assignments: Assignments, model: keras.Model | None) -> None:
@@ -202,9 +218,8 @@ class StepComparison:
             ops: What the step has traced.
             batch_sizes: The static size of each local shard; empty for the global batch.
         """
-        # Noise that Python draws within a step differs with each trace, in one process too.
-        if random_state().tobytes() != self._random_state:
-            return
+        state = random_state().tobytes()
+        self._after_draws = None if state == self._random_state else zlib.crc32(state)
         # On a shard, integers such as shapes and seeds differ by rank.
         self._constants = constants_of(ops, with_integers=not batch_sizes)
         self._checksum = _checksum(self._constants)
@@ -219,26 +234,47 @@ class StepComparison:
                 [(portable_name(one), summarize(assigned_value(one))) for one in self._changed],
             )
         is_due = self._checker.is_due(norm) or self._is_new_trace or bool(self._assigned.metrics)
+        if self.outside is not None:
+            self._outside_values = self.outside.values()
+            is_due |= bool(self._outside_values)
         others = self._assigned.others
         return Request(is_due, json.dumps(others) if others else "")
 
     def run(self, norm: int, gather: GatherTexts) -> None:
         """Compares the input and the constants. This is a collective: every rank must call it."""
         own = _Status(
-            self._checksum, self._checker.checksum(), norm, self._is_new_trace, self._assigned
+            self._checksum,
+            self._checker.checksum(),
+            norm,
+            self._is_new_trace,
+            self._assigned,
+            self._outside_values,
+            self._after_draws,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
+        try:
+            self._compare(statuses, gather)
+        except RankMismatchError:
+            if self.outside is not None:
+                self._checker.refused.append(self.outside)
+            raise
+
+    def finish(self) -> None:
+        self._is_new_trace = False
+        self.outside, self._outside_values = None, ()
+        if self._assignments is not None:
+            self._assignments.confirm(self._changed)
+
+    def _compare(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         self._checker.compare(statuses, gather)
         assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
         self.metrics.compare(assigned)
         check_assigned_values(assigned)
-        if any(status.is_new_trace for status in statuses):
+        # If this rank has nothing to compare, no variable is common to all.
+        if self.outside is not None:
+            self.outside.confirm(check_values([status.outside for status in statuses]))
+        if _are_traces_comparable(statuses):
             self._compare_constants(statuses, gather)
-
-    def finish(self) -> None:
-        self._is_new_trace = False
-        if self._assignments is not None:
-            self._assignments.confirm(self._changed)
 
     def _compare_constants(self, statuses: Sequence[_Status], gather: GatherTexts) -> None:
         checksums = [status.step_checksum for status in statuses]
@@ -255,6 +291,15 @@ class StepComparison:
                 f"All ranks must run {self._name} with the same constants. {advice}",
                 differences=_describe(differing),
             )
+
+
+def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
+    """Returns whether a rank has a new trace, which must have the constants of the others."""
+    # What Python draws within a step differs with each trace, in one process too. Once a rank has
+    # traced such a step alone, as for a short shard, it draws other numbers than the others.
+    states = {status.after_draws for status in statuses}
+    have_drawn_apart = None not in states and len(states) > 1
+    return any(status.is_new_trace for status in statuses) and not have_drawn_apart
 
 
 def _significant(differing: Sequence[tuple[int, Difference]]) -> list[tuple[int, Difference]]:
