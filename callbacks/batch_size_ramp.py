@@ -19,7 +19,8 @@ _MEASURED = ("plateau", "noise_scale", "ranks")
 class BatchSizeRamp(RateFactor):
     """Increases the global batch size instead of decaying the learning rate.
 
-    This gives the same noise scale in fewer, larger updates.
+    This gives the same noise scale in fewer, larger updates. Below, `B` is the global batch size
+    and `base` is the optimizer's learning rate.
 
     ```
     f: what the schedule multiplies the rate by    B_0: the first batch
@@ -47,7 +48,8 @@ class BatchSizeRamp(RateFactor):
             unless batches are accumulated.
         max_step_batch_size: For "data", the largest batch of a step that fits in memory. Defaults
             to `None`: no limit.
-        factor: q of "plateau", and the largest q of "noise_scale"; above 1. Defaults to 2.
+        factor: What "plateau" multiplies the batch size by, and the most that "noise_scale" does;
+            above 1. Defaults to 2.
         patience: The patience of "plateau" in epochs, 1 or more. Defaults to 3.
         monitor: The log that "plateau" watches. Defaults to `"loss"`.
         mode: Whether `monitor` should fall, "min", or rise, "max". "auto" means "max" for
@@ -73,8 +75,8 @@ class BatchSizeRamp(RateFactor):
 
     Reference:
         Smith, Kindermans, Ying and Le 2017, arXiv 1711.00489, section 3: the noise scale is g =
-        epsilon * (N / B - 1), so for B far below N, multiplying the batch size by q is equivalent
-        to dividing the learning rate by q.
+        epsilon * (N / B - 1), with the learning rate epsilon and N training samples. So for B far
+        below N, multiplying the batch size by q is equivalent to dividing the learning rate by q.
     """
 
     needs_steps = False

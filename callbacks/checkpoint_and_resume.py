@@ -70,17 +70,17 @@ class CheckpointAndResume(ControlCallback):
     A checkpoint holds the weights, the state of the model's optimizers, per-rank state (such as the
     residuals of `DGC`), the random states of Python, NumPy, PyTorch and Keras's layers, the
     data's shuffle state and position, and the state of metrics and callbacks. A run that is killed
-    and restarted ends with the same weights as an uninterrupted one. Put it first in the list of
-    callbacks. A state with NaN or infinity is not written, so the last good one stays.
+    and restarted ends with the same weights as an uninterrupted one. Put this callback first in the
+    list. A state with NaN or infinity is not written, so the last good one stays.
 
-    It also holds every other variable and optimizer that the training step uses, and the attributes
-    that your own callbacks change. A callback can choose its state with `get_state()`, which
-    returns a dictionary of plain values, and `set_state(state)`.
+    A checkpoint also holds every other variable and optimizer that the training step uses, and the
+    attributes that your own callbacks change. A callback can choose its state with `get_state()`,
+    which returns a dictionary of plain values, and `set_state(state)`.
 
     A checkpoint is refused if it is from other data, or from another `fit` of this process.
 
-    With a different number of ranks, rank q of Q resumes with the sum of the per-rank state of
-    ranks q, q + Q, q + 2 Q ...
+    If a run resumes with a different number of ranks, Q, then rank q gets the sum of the per-rank
+    state of the earlier ranks q, q + Q, q + 2 Q ...
 
     Args:
         directory: The directory of this run, or a URL that starts with s3:// or gs://. Only rank 0
@@ -101,8 +101,8 @@ class CheckpointAndResume(ControlCallback):
             stored once in any run and storage. A copy of a checkpoint then needs those files.
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
             links.
-        allow_changes: Whether to continue from the newest checkpoint although the data, its order
-            or the `fit` is another one. Defaults to `False`.
+        allow_changes: Whether to continue from the newest checkpoint even if it is from other data,
+            from data in another order, or from another `fit`. Defaults to `False`.
         exclude: Callbacks, and variables, layers or optimizers outside the model, that are neither
             saved nor restored. Defaults to none.
 
@@ -413,7 +413,7 @@ class CheckpointAndResume(ControlCallback):
             self._writer.wait()
 
     def save_now(self, position: TrainingPosition) -> bool:
-        """Commits a checkpoint at the position where a `fit` is ending; returns whether it did."""
+        """Saves a checkpoint at the position where a `fit` ends, waits for it, and returns True."""
         self._save(position, waits=True)
         return True
 

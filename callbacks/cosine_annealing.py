@@ -9,6 +9,8 @@ from tfdist.callbacks.rate_factor import RateFactor
 class CosineAnnealing(RateFactor):
     """Cosine annealing of the learning rate, with warm restarts.
 
+    The optimizer's learning rate is multiplied by the factor `f`:
+
     ```
     f = minimum + (1 - minimum) / 2 * (1 + cos(pi * T_cur / T_i))
     T_cur: epochs since the last restart      T_i: T_0, then T_mult times as many after each restart

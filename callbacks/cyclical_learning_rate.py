@@ -9,6 +9,9 @@ from tfdist.callbacks.rate_factor import RateFactor
 class CyclicalLearningRate(RateFactor):
     """A learning rate that cycles linearly between a fraction of the base rate and all of it.
 
+    At the position `e`, in epochs, the base rate is multiplied by the factor `f`. `h` is the height
+    of the cycle.
+
     ```
     x = how far e is from the top of its cycle, in step_epochs; 0 at the top, 1 between two cycles
     f = minimum + (1 - minimum) * (1 - x) * h
@@ -33,8 +36,8 @@ class CyclicalLearningRate(RateFactor):
         [0.25, 0.625, 1.0, 0.625, 0.25, 1.0]
 
     Reference:
-        Smith 2015, arXiv 1506.01186, section 3. There the lower rate is the base; here the upper
-        one is, as for all factors.
+        Smith 2015, arXiv 1506.01186, section 3. The paper calls the lowest rate the base rate; here
+        the base rate is the highest, as in the other schedules.
     """
 
     def __init__(

@@ -20,9 +20,10 @@ class GradientNoise(ControlCallback):
     g = g + N(0, sigma_t^2)        sigma_t^2 = eta / (1 + t)^gamma        t: the optimizer's updates
     ```
 
-    The noise is added after clipping, once per update, so several replicas or accumulated batches
-    give the same update as one device. It depends on the optimizer's iteration count, so a resumed
-    run continues the sequence.
+    `g` is a gradient, and `N(0, sigma_t^2)` is normal noise with that variance. The noise is added
+    after clipping, once per update, so several replicas or accumulated batches give the same update
+    as one device. It depends on the optimizer's iteration count, so a resumed run continues the
+    sequence.
 
     Args:
         eta: The variance in the first update, 0 or more. Defaults to 0.01.
@@ -56,7 +57,7 @@ class GradientNoise(ControlCallback):
         self.seed = int(seed)
 
     def variance(self, step: float | tf.Tensor) -> float | tf.Tensor:
-        """Returns sigma_t^2 for an update, counted from 0."""
+        """Returns the variance of the noise in update number `step`, counted from 0."""
         return self.eta / (1.0 + step) ** self.gamma
 
     def on_train_begin(self, logs: dict[str, float] | None = None) -> None:

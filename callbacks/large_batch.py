@@ -45,8 +45,8 @@ _OPTIMIZER_DEFAULTS = {"trust_coefficient": 0.001, "sparsity": 0.999, "rampup_st
 class LargeBatch(RateFactor):
     """Turns a setup that works at a small batch size into one for the batch size of `fit`.
 
-    From that size and the number of updates, it chooses the learning rate, a warmup, a cosine decay
-    and the momentum of batch normalization, and logs them. The methods are:
+    From the batch size of `fit` and the number of updates, it chooses the learning rate, a warmup,
+    a cosine decay and the momentum of batch normalization, and logs them. The methods are:
 
     ```
     "scaling"   your optimizer, at a higher rate
@@ -62,9 +62,11 @@ class LargeBatch(RateFactor):
         method: One of the above.
         base_batch_size: The batch size that the optimizer's learning rate was tuned for. "lars"
             does not need it.
-        rate_factor: Multiplies that rate. This and the next five default to `None`: chosen.
+        rate_factor: Multiplies the optimizer's learning rate. This argument and the next five
+            default to `None`, which lets the callback choose the value.
         warmup_epochs: The length of the warmup; 0 for none.
-        batch_norm_momentum: For all trainable `BatchNormalization` layers that have a higher one.
+        batch_norm_momentum: The momentum to give each trainable `BatchNormalization` layer whose
+            own momentum is higher.
         trust_coefficient: For "lars".
         sparsity: For "dgc".
         max_batch_size: For "ramp".
@@ -295,7 +297,10 @@ class LargeBatch(RateFactor):
         return [*callbacks[:after], *self._added, *callbacks[after:]]
 
     def _apply(self, recipe: Recipe, model: keras.Model) -> bool:
-        """Puts the values in place, and returns whether a traced step would have other ones."""
+        """Sets a recipe's values on the callbacks, the optimizer and batch normalization.
+
+        Returns whether the optimizer or a layer has changed, so that the step must be traced again.
+        """
         self._recipe = recipe
         for callback in self._added:
             if isinstance(callback, LearningRateWarmup):

@@ -16,14 +16,16 @@ class LearningRateScaling(RateFactor):
     linear    f = B / base_batch_size          sqrt    f = sqrt(B / base_batch_size)
     ```
 
-    `B` counts the samples that a step sees on all ranks. It follows `BatchSizeRamp`, and batches
-    whose sizes vary, such as buckets; the remainder of a fixed batch size counts as a full batch.
-    Use it with `LearningRateWarmup`.
+    The optimizer's learning rate is multiplied by the factor `f`. `B` counts the samples that a
+    step sees on all ranks. `B` follows `BatchSizeRamp`, and batches whose sizes vary, such as
+    buckets; with a fixed batch size, a short last batch counts as a full one. Use this callback
+    with `LearningRateWarmup`.
 
     Args:
         base_batch_size: The batch size that the optimizer's learning rate was tuned for.
         rule: "linear", or "sqrt", which some prefer with Adam. Defaults to `"linear"`.
-        batch_size: The global batch size to assume instead. Defaults to `None`.
+        batch_size: The global batch size to assume, in place of the declared or measured one.
+            Defaults to `None`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
 
     Raises:

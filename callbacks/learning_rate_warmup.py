@@ -8,6 +8,8 @@ from tfdist.callbacks.rate_factor import RateFactor
 class LearningRateWarmup(RateFactor):
     """A gradual learning rate warm-up, which large batches need while the weights change fast.
 
+    At the position `e`, in epochs, the optimizer's learning rate is multiplied by the factor `f`:
+
     ```
     linear         f = start + (1 - start) * e / epochs
     exponential    f = start^(1 - e / epochs)
@@ -16,8 +18,9 @@ class LearningRateWarmup(RateFactor):
 
     Args:
         epochs: The length of the warm-up in epochs, above 0. Defaults to 5.
-        start: The first factor, in (0, 1]. Defaults to `None`: with `LearningRateScaling` that of
-            the unscaled rate, so that the rate rises from eta to k * eta; otherwise 0.1.
+        start: The first factor, in (0, 1]. Defaults to `None`: 0.1 or, with `LearningRateScaling`,
+            the factor that starts the warm-up at the unscaled rate. If that callback multiplies the
+            rate by 8, this is 1/8.
         shape: "linear" or "exponential". Defaults to `"linear"`.
         momentum_correction: See `RateFactor`. Defaults to `True`.
         unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
@@ -33,7 +36,8 @@ class LearningRateWarmup(RateFactor):
 
     Reference:
         Goyal et al. 2017, arXiv 1706.02677, section 2.2: a constant increment in each step, for 5
-        epochs. The first step has the rate `start`, and the first one after `epochs` the full rate.
+        epochs. The first step has the factor `start`, and the first one after `epochs` the full
+        rate.
     """
 
     def __init__(

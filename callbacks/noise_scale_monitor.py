@@ -22,10 +22,11 @@ class NoiseScaleMonitor(ControlCallback):
     noise_scale = tr(covariance of one sample's gradient) / |gradient|^2        in samples
     ```
 
-    Far below it, updates are mostly noise and twice the batch gives twice the progress; far above
-    it, samples are wasted. It needs no extra pass: the replicas' gradients are the small batches,
-    and their sum is the large one. Numerator and denominator have separate moving averages, since
-    averaging their ratio would be biased. Put it before `BatchSizeRamp("noise_scale")`.
+    With a batch size far below the noise scale, updates are mostly noise and twice the batch gives
+    twice the progress; far above it, samples are wasted. Measuring needs no extra pass: the
+    replicas' gradients are the small batches, and their sum is the large one. Numerator and
+    denominator have separate moving averages, since averaging their ratio would be biased. Put this
+    callback before `BatchSizeRamp("noise_scale")`.
 
     Args:
         smoothing: The decay of the moving averages per update, in [0, 1). Defaults to 0.99.

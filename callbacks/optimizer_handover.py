@@ -28,8 +28,8 @@ class OptimizerHandover(ControlCallback):
         center_epoch: The epoch at which both shares are one half, 0 or more. Defaults to 10.
         period_epochs: Twice the number of epochs from there to the end of the switch, above 0.
             Defaults to 5.
-        interval_epochs: `(start, end)` of a linear rise, instead of the other two; equal for an
-            abrupt switch. Defaults to `None`.
+        interval_epochs: `(start, end)` of a linear rise, in place of `center_epoch` and
+            `period_epochs`. With `start` equal to `end`, the switch is abrupt. Defaults to `None`.
         unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
             `"epoch"`.
 
@@ -46,8 +46,8 @@ class OptimizerHandover(ControlCallback):
 
     Reference:
         Akiba, Suzuki and Fukuda 2017, arXiv 1711.04325, section 3.1. With the slope printed there
-        for the second part, 2 / period, the share rises to 1.3 and jumps back; that of 1 / period
-        meets both neighbours, in value and in slope.
+        for the second part, 2 / period, the share rises to 1.3 and jumps back. The slope here is
+        1 / period, which continues the first part in value and in slope.
     """
 
     uses_state_of_steps = True

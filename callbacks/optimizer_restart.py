@@ -22,8 +22,9 @@ class OptimizerRestart(ControlCallback):
     v = 0     of momentum;     m = 0, v = 0, t = 0     of Adam-like optimizers
     ```
 
-    Weights, the learning rate, weight averages (EMA) and accumulated gradients stay. With
-    `CosineAnnealing`, restart both at the same epochs.
+    `v` and `m` are the optimizer's velocities or moments, and `t` is its count of updates. Weights,
+    the learning rate, weight averages (EMA) and accumulated gradients stay. With `CosineAnnealing`,
+    restart the optimizer at the same epochs as the cosine.
 
     Args:
         epochs: Restart at these epochs. Pass exactly one of `epochs`, `every_epochs` and `monitor`.
@@ -38,9 +39,9 @@ class OptimizerRestart(ControlCallback):
             Keras's own scores, such as accuracy and AUC, and "min" for all else.
 
     Raises:
-        ValueError: Unless exactly one of the three is given, or if a number is out of range; in
-            `fit`, if no state matches `slots`, or an Adam-like optimizer has a schedule or
-            `use_ema`, which depend on t.
+        ValueError: Unless exactly one of `epochs`, `every_epochs` and `monitor` is given, or if a
+            number is out of range; in `fit`, if no state matches `slots`, or an Adam-like optimizer
+            has a schedule or `use_ema`, which depend on t.
 
     Example:
         >>> history = model.fit(x, y, epochs=3, verbose=0, callbacks=[OptimizerRestart(epochs=[2])])

@@ -7,6 +7,8 @@ from tfdist.callbacks.rate_factor import RateFactor
 class PolynomialDecay(RateFactor):
     """Polynomial decay of the learning rate, as in recipes for LARS.
 
+    At the position `e`, in epochs, the optimizer's learning rate is multiplied by the factor `f`:
+
     ```
     f = minimum + (1 - minimum) * (1 - (e - start_epoch) / (epochs - start_epoch))^power
     before start_epoch f = 1, from epochs on f = minimum

@@ -15,20 +15,20 @@ class RateFactor(ControlCallback, abc.ABC):
 
     ```
     rate at position e = base * product over the callbacks of factor(e)
-    e: epochs, a fraction within one
+    e: the position in epochs; 2.5 is the middle of the third
     ```
 
     The order of the callbacks does not matter. The base is the rate or `LearningRateSchedule` that
     the optimizer was given, and is what saved files hold. In batch hooks `optimizer.learning_rate`
-    is the step's rate; in all others it is the base, so `min_lr` of `ReduceLROnPlateau` bounds the
-    base. At the end of an epoch `logs["learning_rate"]` is the rate of its last batch.
+    is the step's rate; in all other hooks it is the base, so `min_lr` of `ReduceLROnPlateau` bounds
+    the base. At the end of an epoch `logs["learning_rate"]` is the rate of its last batch.
 
     In epochs, `e` starts at `initial_epoch`; in steps, it is the optimizer's count of updates.
     Accumulated batches share one rate, as do the batches of one `steps_per_execution`.
 
     Args:
         momentum_correction: Whether velocities that contain the rate (SGD, RMSprop, LARS) are
-            multiplied by new / old when it changes.
+            multiplied by new rate / old rate when the rate changes.
         unit: "epoch", or "step" if lengths and positions count the optimizer's updates. Defaults to
             `"epoch"`.
 

@@ -301,7 +301,7 @@ class Divergence:
         self.state = {"sum": 0.0, "count": 0, "best": math.inf}  # saved in checkpoints
 
     def is_reached(self, loss: float) -> bool:
-        """Returns whether this loss has diverged; if not, it enters the average."""
+        """Returns whether this loss has diverged; if not, adds it to the moving average."""
         total = self.state["sum"]
         count = self.state["count"]
         best = self.state["best"]

@@ -12,6 +12,8 @@ from tfdist.errors import InvalidArgumentError
 class StepDecay(RateFactor):
     """Step decay: multiplies the learning rate at some epochs, and holds it constant in between.
 
+    The optimizer's learning rate is multiplied by the factor `f`:
+
     ```
     f = product of the factors of all epochs up to now
     ```

@@ -79,9 +79,10 @@ class TrainingReport(keras.callbacks.Callback):
 
     If input takes more than a tenth of a step and more than 2 ms, a log line says so at once.
 
-    Put it last in the list, on all ranks. Rank 0 writes, or its successor if it is lost, and
-    gathers the timings of the others, which TensorBoard shows as one run each. If only rank 0 has
-    the callback, waiting for their input counts as `wait_s`.
+    Put this callback last in the list, on all ranks. Rank 0 gathers the timings of all ranks and
+    writes the report; if rank 0 is lost, its successor does. TensorBoard shows each rank's timings
+    as a separate run. If only rank 0 has the callback, waiting for the other ranks' input counts as
+    `wait_s`.
 
     Args:
         directory: The output directory. It is created if necessary, and an existing report is
@@ -306,7 +307,10 @@ class TrainingReport(keras.callbacks.Callback):
         return int(table[:, 0].sum()) if self._runner().sync.is_asynchronous else lap.steps
 
     def _count_samples(self, steps: int) -> tuple[float, float]:
-        """Returns the size of a full global batch, and the samples of the epoch's last `steps`."""
+        """Returns the size of a full global batch, and the samples of the epoch's last `steps`.
+
+        Both are NaN if the input does not declare its batch size.
+        """
         size = self._batch_size or declared_batch_size() or 0
         sizes = gather_from_readers(size) if self.is_on_all_ranks else [size]
         if not all(sizes):
@@ -360,7 +364,10 @@ class TrainingReport(keras.callbacks.Callback):
         notice(_log, "%s See %s.", largest.finding, path)
 
     def _write(self, epoch: int, row: dict[str, float]) -> None:
-        """Writes the job's values and, if there are several ranks, one run for each."""
+        """Writes an epoch's values to TensorBoard and, if `port` is set, to Prometheus.
+
+        With several ranks, it also writes each rank's step times, as a TensorBoard run `rank-N`.
+        """
         runs = {"": row}
         if len(self._of_ranks) > 1:
             runs |= {str(rank): times._asdict() for rank, times in enumerate(self._of_ranks)}

@@ -15,7 +15,10 @@ class _ChoiceInfo(Record):
 
 
 def choose(target: object, settings: Mapping[str, object]) -> bool:
-    """Sets the attributes whose values are not None, and returns whether one has changed."""
+    """Sets attributes of `target`, and returns whether any has changed.
+
+    A setting of None leaves its attribute as it is.
+    """
     changed = {
         name: value
         for name, value in settings.items()

@@ -51,7 +51,10 @@ class ControlCallback(keras.callbacks.Callback):
         self._last_optimizer = getattr(self.model, "optimizer", None)
 
     def get_config(self) -> dict[str, object]:
-        """Returns the constructor arguments stored as `name` or `_name`; ranks compare them."""
+        """Returns the constructor's arguments, which the ranks compare.
+
+        An argument `x` is read from the attribute `x` or `_x`, and left out if neither exists.
+        """
         attributes = vars(self)
         config = {}
         for name in inspect.signature(type(self)).parameters:
@@ -71,7 +74,11 @@ class ControlCallback(keras.callbacks.Callback):
         """Restores the result of `get_state`."""
 
     def place_of_update(self, batch: int) -> float:
-        """Returns the position, in epochs, of the first batch that the next update accumulates."""
+        """Returns the position, in epochs, of the first batch of the update that `batch` is in.
+
+        For example, 2.5 is the middle of the third epoch. Batches whose gradients are accumulated
+        into one update get the same position.
+        """
         steps = self.params.get("steps")
         if not steps:
             raise UnsupportedError(

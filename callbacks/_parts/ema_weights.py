@@ -1,4 +1,8 @@
-"""Keeps what Keras overwrites when a `fit` with `use_ema=True` ends, so that it can continue."""
+"""Keeps the values that Keras overwrites when a `fit` with `use_ema=True` ends.
+
+A resumed run needs these values to continue training. EMA is the exponential moving average of the
+weights.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,10 @@ from tfdist.state.training_state import shard_of, training_variables
 class EmaWeights:
     """The trained weights, from the end of an epoch until the next one begins.
 
-    Keras replaces them by their moving averages before `on_train_end`. `SwapEMAWeights` moves them
-    into the averages' variables, and overwrites those in the last epoch. A checkpoint holds the
-    values from before both, and rerunning a finished `fit` repeats both.
+    Before `on_train_end`, Keras replaces the weights by their moving averages. `SwapEMAWeights`
+    swaps the weights with the averages, and overwrites the averages' variables in the last epoch. A
+    checkpoint holds the values from before these changes, and rerunning a finished `fit` makes the
+    changes again.
 
     Attributes:
         shards: The values to save in place of the current ones, by checkpoint key.
@@ -41,7 +46,7 @@ class EmaWeights:
             self.shards |= shards_by_key(self._model, self._model.trainable_weights)
 
     def close(self) -> None:
-        """Leaves the callbacks as they were."""
+        """Removes the hook that this object has added to each `SwapEMAWeights` callback."""
         for swap in self._swaps:
             vars(swap).pop("_finalize_ema_values", None)
 

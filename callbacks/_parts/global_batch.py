@@ -39,8 +39,8 @@ def split_batch(
 ) -> tuple[int, int]:
     """Splits an update's samples into (batch size per step, accumulation steps), rounding down.
 
-    `first` is the initial pair. With "data", the batch of a step grows as far as allowed; with
-    "accumulate" it stays.
+    `first` is that pair at the start of `fit`. In the mode "data", the batch of a step grows up to
+    `max_step_size`. In the mode "accumulate", only the number of steps changes.
 
     Example:
         >>> split_batch(96, "data", (32, 1), None), split_batch(96, "data", (32, 1), 40)
@@ -57,7 +57,10 @@ def split_batch(
 
 
 def _fixing_the_size(dataset: tf.data.Dataset, ramp: Ramp) -> str | None:
-    """Names a transformation that keeps a dataset's batches from following a ramp."""
+    """Names a transformation that keeps a ramp from changing a dataset's batch size.
+
+    An example is a `cache` after `rampable`. Returns None if there is no such transformation.
+    """
     if DatasetInfo.ramp.is_set(dataset) and DatasetInfo(dataset).ramp is ramp:
         return None
     kind = kind_of(dataset)
@@ -178,7 +181,10 @@ class BatchControl:
             set_steps(min(known, default=None))
 
     def end_epoch(self, epoch: int) -> None:
-        """Drops an iterator that `steps_per_epoch` keeps, if it has the old size or would end."""
+        """Restarts the input if its iterator has the old batch size, or would run out of data.
+
+        This is needed only with `steps_per_epoch`, where one iterator serves several epochs.
+        """
         if self._mode != "data" or not self._first_steps:
             return
         has_grown = self._step_size != self._size_of_epoch
@@ -196,5 +202,5 @@ class BatchControl:
         return max(lengths) if all(lengths) else 0
 
     def _steps_asked(self) -> int:
-        """Returns the steps that hold the samples of `steps_per_epoch`; 0 without it."""
+        """Returns `steps_per_epoch`, rescaled to the current batch size; 0 if it is not set."""
         return math.ceil((self._first_steps or 0) * self._first[0] / self._step_size)

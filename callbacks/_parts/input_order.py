@@ -1,6 +1,6 @@
-"""Makes sure that a `fit` which resumes within a pass over its data reads that pass in its order.
+"""Makes sure that a `fit` that resumes within a pass over its data reads it in the same order.
 
-Otherwise the batches that it skips would not be those that were trained on.
+Otherwise the resumed `fit` would skip other batches than those that it has trained on.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class InputOrder:
         self._per_rank = self._gather_per_rank()
 
     def before_step(self) -> None:
-        """Notes the random generators if a pass over Python input begins."""
+        """Records the global random generators' state when a pass over Python input begins."""
         iterator = self._call.epochs.iterator
         if iterator is not self._iterator and self._is_python:
             self._iterator = iterator
@@ -66,7 +66,11 @@ class InputOrder:
                 iterator.keeps_last_shard = True
 
     def describe(self, position: TrainingPosition, *, is_reshuffled: bool) -> About:
-        """Returns what a checkpoint stores; `is_reshuffled` tells a restart to go back."""
+        """Returns what a checkpoint stores about the order of the data.
+
+        `is_reshuffled` means that a callback or validation has also iterated the training data. A
+        restart then uses an earlier checkpoint.
+        """
         order = {**self._fixed, "generators": None, "last_batch": None, "per_rank": self._per_rank}
         order["is_repeatable"] = self._is_repeatable(position.epoch)
         order["is_reshuffled"] = is_reshuffled
@@ -87,7 +91,10 @@ class InputOrder:
         return depends_on_ranks or not self._is_repeatable(self._call.arguments["epochs"])
 
     def why_not_repeatable(self, about: About) -> str:
-        """Returns why no seed would let this job continue a checkpoint's pass; empty if none is."""
+        """Returns why this job cannot repeat the order of the pass that a checkpoint is from.
+
+        Returns "" if it can, given the same seeds. `check_seeds` compares the seeds.
+        """
         if not about["place"]["read"]:
             return ""
         if about.get("input_shares") != self._shares:
@@ -124,7 +131,10 @@ class InputOrder:
             raise self._other_order(about, "the seeds of `shuffle` differ")
 
     def skip(self, position: TrainingPosition, about: About, *, checks: bool) -> bool:
-        """Skips the batches before a position; returns whether that has drawn their random numbers.
+        """Skips the batches that were read before `position`.
+
+        Returns True if the input has drawn from the global random generators while it was skipped,
+        and must continue from their new state. Otherwise it returns False.
 
         This is a collective: every rank must call it.
         """
@@ -146,7 +156,7 @@ class InputOrder:
         return False
 
     def skip_batches(self, position: TrainingPosition, about: About, *, checks: bool) -> None:
-        """Like `skip`, for input whose generators are restored already."""
+        """Skips batches as `skip` does, but does not restore the random generators first."""
         self.before_step()
         if (
             checks
@@ -255,13 +265,16 @@ class InputOrder:
 
     @property
     def _shares(self) -> list[int] | None:
-        """The devices of each rank, if the order of the training data depends on them."""
+        """The number of devices of each rank, if the data's order depends on it; else None."""
         data = self._call.epochs.distributed_dataset
         return list(data._source.world.topology.devices) if isinstance(data, SplitDataset) else None
 
     @property
     def _has_groups_of_readers(self) -> bool:
-        """Whether some ranks share their files, but not all; before format 6, other ranks did."""
+        """Whether each input file is read by several ranks, but not by all.
+
+        Checkpoints before format 6 assume another assignment of such files to ranks.
+        """
         data = self._call.epochs.distributed_dataset
         if not isinstance(data, SplitDataset):
             return False

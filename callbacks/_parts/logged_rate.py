@@ -28,7 +28,10 @@ def _product_of(callback: keras.callbacks.Callback) -> RateProduct | None:
     },
 )
 def patch_logged_rate(patch: Patch) -> None:
-    """Makes them log the rate of the last step, and lets momentum follow a base that they set."""
+    """Makes three of Keras's callbacks log the learning rate of the last step.
+
+    When such a callback sets a new base rate, the momentum is corrected for it too.
+    """
     for owner, wrap in (
         (keras.callbacks.LearningRateScheduler, _logging_used_rate),
         (keras.callbacks.ReduceLROnPlateau, _logging_used_rate),

@@ -35,7 +35,7 @@ class MomentumCorrection:
     """The velocities of an optimizer during one `fit`.
 
     Attributes:
-        rate: The rate that they are proportional to; None if it is unknown.
+        rate: The learning rate that the velocities are proportional to; None if it is unknown.
     """
 
     def __init__(self, optimizer: keras.optimizers.Optimizer) -> None:
@@ -45,7 +45,11 @@ class MomentumCorrection:
         self.rate: float | None = None
 
     def continue_at(self, expected_rate: float) -> None:
-        """Continues the previous `fit`, or else a file, whose velocities have the expected rate."""
+        """Sets `rate` for velocities that exist before the first step of this `fit`.
+
+        If they are unchanged since the previous `fit`, that `fit`'s last rate applies. Otherwise,
+        as when they were loaded from a file, `expected_rate` does.
+        """
         end = self._previous_fit
         is_unchanged = end is not None and end.largest_velocity == self._largest_velocity()
         self.rate = end.rate if end and is_unchanged else expected_rate

@@ -41,8 +41,9 @@ class Factor(Protocol):
 class RateProduct(NotCopied):
     """The learning rate of a model during one `fit`; `Fit` calls it around all callbacks.
 
-    Each `RateFactor` supplies a factor. `ScaledRate` puts their product into the optimizer for the
-    length of a step, and `MomentumCorrection` rescales the velocities when the rate changes.
+    The rate is the optimizer's base rate times one factor from each `RateFactor`. `ScaledRate` puts
+    this product into the optimizer for the length of a step, and `MomentumCorrection` rescales the
+    velocities when the rate changes.
 
     ```
     move_to       in the first factor's `on_train_batch_begin`, so that later hooks see the rate
@@ -52,7 +53,8 @@ class RateProduct(NotCopied):
     ```
 
     Attributes:
-        params: Keras gives all callbacks of a `fit` the same ones, so they identify the `fit`.
+        params: The callbacks' `params`. Keras gives all callbacks of a `fit` the same dictionary,
+            so it identifies the `fit`.
         rate: The rate of the last step.
     """
 
@@ -99,13 +101,16 @@ class RateProduct(NotCopied):
         self.owners.append(owner)
 
     def begin_epoch(self) -> None:
-        """Notes the base after a backup is restored, and before a scheduler changes it."""
+        """Records the first base rate of the `fit`.
+
+        It runs after a backup is restored, and before a scheduler changes the rate.
+        """
         if self._first_base is None:
             self._first_base = self._scaled.base
 
     @contextlib.contextmanager
     def in_batch_hooks(self) -> Iterator[None]:
-        """Lets callbacks read the rate of the step, and save the base."""
+        """Encloses the batch hooks, which read the step's rate but save the base rate to files."""
         self.is_in_hooks = True
         try:
             with self.showing_rate(self._position is not None):
@@ -160,7 +165,11 @@ class RateProduct(NotCopied):
         self._momentum.rescale_to(self._in_last_step, has_stepped=has_stepped)
 
     def end_step(self) -> None:
-        """Records a step; with data of unknown length, Keras begins one more than it takes."""
+        """Records the rate of the step that has ended.
+
+        `begin_step` is too early for that: with data of unknown length, Keras begins one more step
+        than it takes.
+        """
         self.rate = self._rate_of_step
         self._scaled.check_was_used()
 
@@ -211,7 +220,10 @@ class RateProduct(NotCopied):
             product._scaled.detach(model)
 
     def get_state(self) -> dict[str, object]:
-        """Returns the state to save. It has the base if an elastic job asks within a step."""
+        """Returns the state to save.
+
+        It includes the base rate only within a step, where an elastic job may ask for the state.
+        """
         base = self._scaled.base if self._scaled.is_applied else None
         return {"in_velocities": self._momentum.rate, "base": base}
 

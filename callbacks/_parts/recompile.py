@@ -1,4 +1,7 @@
-"""Replaces the optimizer of a compiled model by LARS or DGC, and keeps what wraps it."""
+"""Replaces the optimizer of a compiled model by LARS or DGC.
+
+Wrappers around the optimizer, such as gradient accumulation, are kept.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def is_sgd(optimizer: keras.optimizers.Optimizer) -> bool:
 
 
 def use_lars(model: keras.Model) -> None:
-    """Compiles a model with LARS, unless it has that."""
+    """Recompiles a model with LARS, unless it already uses LARS."""
     old = innermost(model.optimizer)
     if isinstance(old, LARS):
         return
@@ -40,7 +43,7 @@ def use_lars(model: keras.Model) -> None:
 
 
 def use_dgc(model: keras.Model) -> None:
-    """Compiles a model with DGC, unless it has that."""
+    """Recompiles a model with DGC, unless it already uses DGC."""
     old = innermost(model.optimizer)
     if isinstance(old, DGC):
         return

@@ -49,8 +49,8 @@ class Resumption:
 
     It loads the checkpoint, and undoes what Keras and the callbacks repeat in that time.
 
-    Keras cannot end an epoch without a step. So a checkpoint after what may be an epoch's last step
-    replays that, and undoes it.
+    Keras cannot end an epoch without a step. So if the checkpoint was saved after what may be an
+    epoch's last step, the resumed run takes that step again and then undoes it.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Resumption:
                 stopping.best_weights = weights
 
     def before_first_epoch(self, script: ScriptState) -> None:
-        """Restores the script's own state, and the data's; called after all `on_train_begin`."""
+        """Restores the state of the script and of the input, after all `on_train_begin` hooks."""
         self._script = script
         if self._checkpoint is not None:
             script.load_variables(self._checkpoint, may_lack=self._allows_changes)
@@ -300,9 +300,9 @@ def _is_stopped(about: About) -> bool:
 
 
 def best_weights(group: ProcessGroup) -> dict[str, Shard]:
-    """Returns the weights that each `EarlyStopping` would restore, if all ranks have them.
+    """Returns the weights that each `EarlyStopping` would restore, by checkpoint key.
 
-    This is a collective: every rank must call it.
+    The result is empty unless all ranks have them. This is a collective: every rank must call it.
     """
     shards = {}
     for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):

@@ -1,4 +1,4 @@
-"""Tells whether a checkpoint belongs to the running `fit`, and not to another or to other data."""
+"""Checks that a checkpoint belongs to the running `fit`, and was trained on the same data."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ _earlier_fits: dict[tuple[str, str], _Fit] = {}
 
 
 class RunIdentity:
-    """The run of a `fit`: a random id, which resuming keeps, with its data and its seeds."""
+    """Identifies a training run by a random id, a summary of its data, and its seeds.
+
+    A `fit` that resumes from a checkpoint keeps the id of that checkpoint's run.
+    """
 
     def __init__(
         self, call: Call, directory: str, settings: dict[str, object], batch_size: int | None
@@ -136,7 +139,10 @@ class RunIdentity:
             raise CheckpointError(message, directory=self._directory)
 
     def _check_same_training(self, about: About, *, compares_model: bool) -> None:
-        """Refuses to pass off the weights of a finished run as those of an edited script."""
+        """Raises if the checkpoint is from a finished run whose script had other settings.
+
+        Nothing would be trained, so the old weights would look like the edited script's result.
+        """
         if about.get("run", {}).get("versions") != _VERSION:
             return  # the configs of layers differ between versions
         # A script may scale its learning rate, batch size and schedules by the size of the job.
@@ -168,7 +174,10 @@ class RunIdentity:
             )
 
     def _may_be_of_later_fit(self, about: About) -> bool:
-        """Returns whether the script may go on to a `fit` with more epochs and other arguments."""
+        """Returns whether the checkpoint may be from a later `fit` of the same script.
+
+        That `fit` would have more epochs than this one, and may have other arguments.
+        """
         is_beyond = (about["place"]["epoch"], about["place"]["step"]) > (self._fit.epochs, 0)
         return is_beyond and not about["run"].get("is_first_fit")
 
@@ -187,7 +196,10 @@ class RunIdentity:
         return os.path.realpath(self._directory), run
 
     def _summarize(self) -> list[Part] | None:
-        """Returns None for a rank's own data, which depends on the number of ranks."""
+        """Returns a summary of the training data; None on a rank that cannot become rank 0.
+
+        Per-rank data gives None too, since it depends on the number of ranks.
+        """
         arguments = self._call.arguments
         runner = runner_of(self._call.model.distribute_strategy)
         is_own = is_per_rank(arguments.get("x")) or runner.sync.has_client_data
@@ -196,7 +208,10 @@ class RunIdentity:
         return summarize(arguments)
 
     def _summarize_validation(self) -> list[Part]:
-        """Returns what shows the split if the training data does not."""
+        """Returns a summary of the validation data, to detect that the data was split differently.
+
+        It is empty if the summary of the training data has arrays, which show that already.
+        """
         data = self._call.arguments.get("validation_data")
         world = runner_of(self._call.model.distribute_strategy).group.global_world
         if has_arrays(self._data or ()) or is_per_rank(data) or not world.may_be_chief:

@@ -15,9 +15,10 @@ from tfdist.plans.large_batch import Run
 
 
 def size_of_run(call: Call, batch_size: int | None) -> Run:
-    """Measures the running `fit`; `batch_size` replaces the global one that its input declares.
+    """Returns the samples per update, the updates and the epochs of the running `fit`.
 
-    With the policy OFF this is a collective: every rank must call it.
+    `batch_size`, if given, replaces the global batch size that the input declares. With
+    `AutoShardPolicy.OFF` this is a collective: every rank must call it.
     """
     declared = gather_from_readers(declared_batch_size() or 0)
     if not batch_size and not all(declared):
@@ -39,7 +40,7 @@ def size_of_run(call: Call, batch_size: int | None) -> Run:
 
 
 def _steps_per_epoch(call: Call, batch_size: int) -> int:
-    """Returns 0 or less if the number is unknown."""
+    """Returns the number of steps in an epoch; 0 or less if it is unknown."""
     x, steps = call.arguments.get("x"), call.arguments.get("steps_per_epoch")
     if steps and steps > 0:
         return int(steps)

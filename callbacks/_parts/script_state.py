@@ -23,7 +23,9 @@ ATTRIBUTES = "attributes"
 
 
 class ScriptState:
-    """Saves and loads that state for one `fit`. Create it after all `on_train_begin` hooks.
+    """Saves and loads the state of the user's own code, for one `fit`.
+
+    Create it after all `on_train_begin` hooks.
 
     Args:
         excluded: The `exclude` argument of `CheckpointAndResume`.
@@ -46,7 +48,10 @@ class ScriptState:
         return self._outside.variables
 
     def check_step(self) -> None:
-        """Refuses a step whose state cannot be saved, before more work depends on that."""
+        """Raises if the training step uses state that cannot be saved.
+
+        Calling it after the first step avoids training until the first save fails.
+        """
         self._outside.paths()
 
     def save(self) -> tuple[dict[str, Shard], About]:

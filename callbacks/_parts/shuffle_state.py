@@ -26,7 +26,8 @@ Counts: TypeAlias = dict[str, list[int]]
 class ShuffleState:
     """The number of iterators that were created over each shuffle since `fit` began.
 
-    On resuming, it creates those that `fast_forward` has not. Counts are taken at three points:
+    Each new iterator reshuffles the data. On resuming, this class creates the iterators that
+    `fast_forward` has not created, which restores the order. Counts are taken at three points:
 
     ```
     "iterator"   before the training iterator was created, if it continues from an earlier epoch
@@ -86,7 +87,11 @@ class ShuffleState:
         self._inexact |= self._lazy
 
     def _counts(self, earlier: dict[int, int] | None = None) -> list[int]:
-        """Returns each shuffle's count since `fit` began; `earlier` overrides totals by id."""
+        """Returns how many iterators were created over each shuffle since `fit` began.
+
+        `earlier` maps the id of a shuffle to a past total, which is used in place of its current
+        one.
+        """
         earlier = earlier or {}
         pairs = zip(self._shuffles, self._initial, strict=False)
         return [
@@ -113,9 +118,11 @@ class ShuffleState:
         return {**self._recorded, "step": self._counts()}
 
     def should_go_back(self, position: TrainingPosition) -> bool:
-        """Returns whether a restart should repeat the epoch, since others have reshuffled its data.
+        """Returns whether a restart should repeat the epoch from its start.
 
-        That needs an earlier epoch, and a pass that began with this one.
+        It should if a callback or validation has reshuffled the training data in a way that the
+        counts cannot restore. This applies only after the first epoch, and if the pass over the
+        data began with this epoch.
         """
         is_first = position.epoch == self._call.arguments.get("initial_epoch")
         if is_first or not position.read or position.read != position.step:
@@ -153,7 +160,10 @@ class ShuffleState:
             self._warn()
 
     def _advance(self, counts: list[int], *, has_pass_begun: bool) -> bool:
-        """Creates iterators until there have been that many; returns whether any count differed."""
+        """Creates iterators over each shuffle until its count reaches the one in `counts`.
+
+        Returns whether any count differed.
+        """
         # The script has other data now.
         if not len(counts) == len(self._shuffles) == len(self._initial):
             return False

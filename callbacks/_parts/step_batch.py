@@ -73,9 +73,10 @@ def declared_batch_size() -> int | None:
 
 
 def gather_from_readers(number: int) -> list[int]:
-    """Gathers a number from the ranks whose own datasets make up a batch, if they have such.
+    """Gathers a number from each rank that reads its own part of the global batch.
 
-    With the policy OFF this is a collective: every rank must call it.
+    Ranks do so if the dataset has `AutoShardPolicy.OFF`, and then this is a collective: every rank
+    must call it. With any other input, it returns `[number]`.
     """
     x = running_fit().arguments.get("x")
     strategy = running_fit().model.distribute_strategy
@@ -91,7 +92,7 @@ def gather_from_readers(number: int) -> list[int]:
 
 
 class Measurements(TypedDict):
-    """What steps have seen. The field names are checkpoint keys."""
+    """The batch sizes that were measured in steps. The field names are checkpoint keys."""
 
     steps: int
     remainder: int  # the size of the short batch; 0 before it
@@ -113,7 +114,10 @@ class StepBatch:
         self.state = Measurements(steps=0, remainder=0, has_declared=self._is_python, varies=False)
 
     def expected(self, *, may_read: bool) -> int | None:
-        """Returns the size that the input declares, unless steps have seen others."""
+        """Returns the global batch size that the input declares.
+
+        Returns None if the input declares no size, or if the measured sizes have varied.
+        """
         # Python input is asked once for each epoch, since reading it may draw random numbers.
         if self._local is None or may_read or not self._is_python:
             self._local = declared_size()
@@ -133,7 +137,11 @@ class StepBatch:
         return declared if declared and not self.state["varies"] else None
 
     def measure(self) -> int | None:
-        """Returns the size for the step that begins; None if the declared one needs no check."""
+        """Returns the global batch size of the step that begins, by reading its batch.
+
+        A short last batch counts as a full one. Returns None, and reads nothing, if the declared
+        size is trusted or batches cannot be measured.
+        """
         state = self.state
         is_confirmed = state["has_declared"] and not state["varies"]
         is_trusted = self._is_certain or (is_confirmed and state["steps"] >= _CHECKED_STEPS)

@@ -1,4 +1,6 @@
-"""The training rules of a checkpoint, which a default must not replace when a run resumes.
+"""Keeps a checkpoint's training rules when a run resumes, even if the defaults differ.
+
+The rules are a pipeline's schedule and the `flush_momentum` of DGC.
 
 Up to 1.4.0, pipelines were asynchronous by default, and DGC did not flush its momentum.
 """
@@ -30,7 +32,10 @@ def describe_rules(model: keras.Model) -> About:
 
 
 def keep_rules(model: keras.Model, about: About) -> None:
-    """Applies a checkpoint's rules where the script names none, or refuses to resume."""
+    """Applies a checkpoint's `flush_momentum` if the script has left that at its default.
+
+    Raises `CheckpointError` if a pipeline has the default schedule and the checkpoint has another.
+    """
     if about["format"] not in READABLE_FORMATS:  # which is refused with its own message
         return
     _check_schedule(model, about.get("schedule"))
@@ -56,7 +61,10 @@ def share_rules(model: keras.Model) -> None:
 
 
 def _check_schedule(model: keras.Model, stored: str | None) -> None:
-    """A pipeline is cut for its schedule, so that cannot change here."""
+    """Raises if a pipeline has the default schedule, and the checkpoint has another one.
+
+    The pipeline's stages were chosen for its schedule, so the schedule cannot be changed here.
+    """
     if not getattr(model, "has_default_schedule", False) or stored == model.schedule:
         return
     cause = "was trained with another schedule than the default"

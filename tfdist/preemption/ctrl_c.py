@@ -22,7 +22,8 @@ _POLL_S = 0.05
 class DeferredCtrlC:
     """Runs the script's SIGINT handler, or Python's, on all ranks between the same two steps.
 
-    Run at once, it would end a collective on some ranks only. A second SIGINT is not deferred.
+    If the handler ran as soon as the signal arrived, it would interrupt a collective on some ranks
+    only. A second SIGINT is not deferred.
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -72,14 +73,17 @@ class DeferredCtrlC:
         return True
 
     def has_raised_on_all_ranks(self, error: BaseException) -> bool:
-        """Returns whether `deliver` has raised an error, so that collectives are still possible."""
+        """Returns whether `error` is the one that `deliver` has raised.
+
+        All ranks have then raised at the same point, so collectives are still possible.
+        """
         return error is self._shared_error
 
     def deliver(self, synchronize: Callable[[], None] = lambda: None) -> None:
-        """Runs the handlers if the last barrier has reported a signal. If one raises, all ranks do.
+        """Runs each rank's SIGINT handler, if the last barrier has reported a signal.
 
-        Every rank must call it, since it is a collective in that case. `synchronize` runs before
-        the handlers, which may save the model.
+        If a handler raises, all ranks raise. `synchronize` runs before the handlers, which may save
+        the model. Every rank must call this method, since it is a collective after a signal.
         """
         coordinator = self._coordinator
         if not coordinator.is_any_interrupted:
@@ -128,7 +132,10 @@ class DeferredCtrlC:
 
 @dataclasses.dataclass(frozen=True)
 class _Recorder:
-    """A signal handler that stands in for another, also if a callback saves and restores it."""
+    """A SIGINT handler that defers the signal if it can, and else calls the handler it replaced.
+
+    It still works if a callback saves it and installs it again later.
+    """
 
     owner: DeferredCtrlC
     replaced: _Handler

@@ -30,8 +30,9 @@ class PreemptionHandler:
     that step's end   callbacks save in `on_preemption`, and `fit` raises SystemExit
     ```
 
-    A job that has nothing to save and is not elastic keeps its signals as they are. If an error
-    ends the `fit` first, and the script catches it, the next `fit` is preempted instead.
+    A job that has nothing to save and is not elastic keeps its signals as they are. If a signal has
+    arrived, but an error ends the `fit` first and the script catches that error, the next `fit` is
+    preempted instead.
     """
 
     def __init__(self, call: Call, coordinator: Coordinator) -> None:

@@ -13,7 +13,8 @@ _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 class DeferredSignals:
     """Records SIGTERM and SIGUSR1.
 
-    The script's own handlers run afterwards, since one that exits would prevent the checkpoint.
+    The script's own handlers run only in `release`, since one that exits would prevent the
+    checkpoint.
     """
 
     def __init__(self, on_signal: Callable[[], None]) -> None:

@@ -141,7 +141,10 @@ class Stopper:
         self.decision = True
 
     def _share_flags_of_local_step(self) -> None:
-        """Arranges a barrier if a flag needs one, since the round's own may be minutes away."""
+        """Runs a barrier between local steps if a rank has a flag to share, such as Ctrl-C.
+
+        The next regular barrier, at the end of the round of local steps, may be minutes away.
+        """
         coordinator = self._coordinator
         if coordinator.monitor.end_local_step(wants_barrier=coordinator.has_unshared_flag):
             coordinator.barrier("stop between local steps")

@@ -25,12 +25,12 @@ _GENERATOR_STATES = ("seed_generator_state", "StateVar")  # of Keras, and of Ten
 
 
 class _AssignmentInfo(Record):
-    """What a rank knows of a variable. The arrays are its first elements."""
+    """What a rank knows of a variable. The arrays hold only the variable's first elements."""
 
     shared_number = Field[int | None](None)
-    """Its place among the variables that all ranks have; None for any other."""
+    """The variable's number among those that all ranks have; None if it is not one of them."""
     agreed_elements = Field[np.ndarray | None](None)
-    """A value that all ranks had, from which only assignments have led to the last assigned one."""
+    """The value that all ranks had before this rank's latest run of assignments."""
     assigned_elements = Field[np.ndarray | None](None)
 
 
@@ -48,7 +48,10 @@ class Assignments:
 
     @contextlib.contextmanager
     def recording(self, variable: tf.Variable) -> Iterator[None]:
-        """Notes the assignment within the context, unless it restores the value of the others."""
+        """Records that the code in this context assigns `variable`.
+
+        An assignment that restores the value that all ranks had does not count as a change.
+        """
         if not self._is_tracking or not _must_be_equal(variable):
             yield
             self.record_metric(variable)
@@ -97,7 +100,7 @@ class Assignments:
                 self._changed.pop(handle_id(variable), None)
 
     def take_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
-        """Returns the keys of those that were assigned, and forgets that they were."""
+        """Returns the keys of the metric `variables` that were assigned, and clears that record."""
         if not self._metrics:
             return []
         return [
@@ -105,7 +108,10 @@ class Assignments:
         ]
 
     def changed(self, handles: Set[int] | None) -> list[tf.Variable]:
-        """Returns the changed variables among `handles`, or all, in one order on all ranks."""
+        """Returns the changed variables, in the same order on all ranks.
+
+        Unless `handles` is None, only variables whose `handle_id` is in it are returned.
+        """
         variables = [one for key, one in self._changed.items() if handles is None or key in handles]
         return sorted(variables, key=lambda variable: _AssignmentInfo(variable).shared_number or 0)
 
@@ -174,9 +180,10 @@ def _first_elements(variable: tf.Variable) -> np.ndarray:
 
 
 def portable_name(variable: tf.Variable) -> str:
-    """Returns a name that is equal on all ranks.
+    """Returns a name for a variable that is equal on all ranks.
 
-    Keras numbers layers as it creates them, and 3.15 loads a model without its own scope.
+    It omits the numbers that Keras gives layers as it creates them. It also omits the outer scopes,
+    since Keras 3.15 loads a model without the model's own scope.
     """
     name = re.sub(r"_\d+", "", variable.name)
     # The name of a slot holds the full path of its weight.

@@ -57,7 +57,10 @@ _OF_KERAS = {
 
 
 class Unnamed(NamedTuple):
-    """The last step of a path to contents that cannot be saved; it changes when they do."""
+    """The last step of a path to contents that cannot be saved.
+
+    It holds a checksum of the contents, so the path changes when the contents do.
+    """
 
     checksum: object
 
@@ -66,8 +69,8 @@ class Part(NamedTuple):
     """A value that is compared as a whole.
 
     Attributes:
-        checksum: None if it cannot be saved.
-        replace: Puts another value in its place; None within a tuple.
+        checksum: The checksum of the value; None if the value cannot be saved.
+        replace: A function that replaces the value in its container; None within a tuple.
     """
 
     value: object
@@ -164,7 +167,10 @@ def state_of(value: object) -> object:
 
 
 def restore_in_place(value: object, state: object) -> bool:
-    """Restores what the script may share with the callback; False if it must be replaced."""
+    """Loads `state` into the existing object `value`, which the script may also refer to.
+
+    Returns False if that is impossible, and the caller must replace the object.
+    """
     if is_variable(value):
         unwrap(value).assign(state)
     elif isinstance(value, np.random.Generator):

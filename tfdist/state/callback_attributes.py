@@ -1,6 +1,7 @@
 """Saves the attributes that a user's callbacks change during `fit`.
 
-Their parts are compared with what they were after `on_train_begin`, and saved if they differ.
+`attribute_parts` divides the attributes into parts. A part is saved if it has changed since
+`on_train_begin`.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ _ADVICE = (
 
 @dataclasses.dataclass
 class _Tracked(NotCopied):
-    """The checksum of each part, or else the part itself, and the paths of those that changed."""
+    """The parts of a callback's attributes after `on_train_begin`, and which have changed since.
+
+    `initial` holds each part's checksum, or the part itself if it has no checksum.
+    """
 
     initial: dict[Path, tuple[int | None, object]] | None = None
     changed: set[Path] = dataclasses.field(default_factory=set)
@@ -71,7 +75,7 @@ def end(callbacks: Sequence[keras.callbacks.Callback]) -> None:
 
 
 def exclude(callbacks: Iterable[keras.callbacks.Callback]) -> None:
-    """Notes that these callbacks may lose attributes, until `end`."""
+    """Allows these callbacks to have attributes that cannot be saved, until `end` is called."""
     for callback in filter(_is_tracked, callbacks):
         _tracked(callback).may_start_afresh = True
 
@@ -112,7 +116,10 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
 def why_incomplete(
     callbacks: Sequence[keras.callbacks.Callback], left_out: Iterable[LeftOut]
 ) -> str:
-    """Says what a joining worker's callbacks would lack; empty if only other callbacks do."""
+    """Returns a message on an attribute that a joining worker's callbacks cannot receive.
+
+    Returns "" if no entry of `left_out` belongs to one of `callbacks`.
+    """
     names = {type(callback).__name__ for callback in callbacks}
     for name, attribute, kind in left_out:
         if name in names:
@@ -168,7 +175,7 @@ def _changes(
 
 
 def _can_restore(path: Path, part: Part, initial: Mapping[Path, tuple[int | None, object]]) -> bool:
-    """Returns whether a restarted script has a place for a part."""
+    """Returns whether a restarted script has an object or attribute to load a part into."""
     if part.checksum is None:
         return False
     if is_restored_in_place(part.value):

@@ -126,7 +126,7 @@ def frozen_file_names(about: About) -> dict[int, str]:
 
 
 def is_shared_file(name: str) -> bool:
-    """Returns whether a file holds frozen arrays under a name that is no single checkpoint's."""
+    """Returns whether a file is a `frozen.*` file, which several checkpoints may use."""
     return re.fullmatch(_SHARED, name) is not None
 
 

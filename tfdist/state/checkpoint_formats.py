@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 def adapt(checkpoint: Checkpoint, model: keras.Model, directory: pathlib.Path | str) -> Checkpoint:
     """Upgrades a checkpoint to the current format.
 
-    A `CheckpointError` if this model cannot resume from it.
+    Raises `CheckpointError` if this model cannot resume from it.
     """
     about = checkpoint.about
     if about.get("format") not in READABLE_FORMATS:

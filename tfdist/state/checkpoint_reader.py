@@ -62,7 +62,7 @@ class Checkpoint:
         return self.read(name, range(math.prod(self.shapes[name]))).reshape(self.shapes[name])
 
     def read(self, name: str, span: range) -> np.ndarray:
-        """Some elements of the flattened array."""
+        """Returns the elements in `span` of the flattened array `name`."""
         values = np.empty(len(span), self.dtypes[name])
         for where, part in self._parts(name, [span]):
             values[where] = part
@@ -75,9 +75,10 @@ class Checkpoint:
         span: range,
         convert: Callable[[np.ndarray], np.ndarray] = np.asarray,
     ) -> np.ndarray:
-        """Returns some elements of the sum over some rows of an array that is stacked by rank.
+        """Sums some `rows` of an array that has one row for each rank.
 
-        `convert` gives the elements their dtype.
+        Only the elements in `span` of each flattened row are read. `convert` gives them their
+        dtype.
         """
         width = math.prod(self.shapes[name][1:])
         dtype = convert(np.empty(0, self.dtypes[name])).dtype
@@ -204,7 +205,10 @@ class _Stored(Checkpoint):
         return self._read(list(self._plan.readers(name, spans)))
 
     def _read(self, blocks: list[Block]) -> Iterator[tuple[Block, np.ndarray]]:
-        """Yields blocks until one fails. That is only recorded, to keep the ranks in step."""
+        """Yields blocks with their bytes, until a read fails.
+
+        The failure is recorded and not raised, so that all ranks keep making the same collectives.
+        """
         if self._failure or not blocks:
             return
         if self._archives is None:
@@ -246,7 +250,11 @@ def newest(storage: Storage, group: ProcessGroup) -> tuple[str, Checkpoint] | No
 def intact(
     storage: Storage, sizes: dict[str, int], group: ProcessGroup
 ) -> Iterator[tuple[str, Checkpoint]]:
-    """Yields the intact checkpoints in rank 0's listing, the newest first, each by a collective."""
+    """Yields the names and contents of the intact checkpoints, the newest first.
+
+    `sizes` is rank 0's listing of the storage. Advancing the iterator is a collective: every rank
+    must do it.
+    """
     names = committed(sizes)[::-1]
     is_any_intact = False
     for name in names:
@@ -272,7 +280,7 @@ def intact(
 
 
 def _open(storage: Storage, name: str, sizes: dict[str, int], group: ProcessGroup) -> Checkpoint:
-    """Verifies all checksums first, so that a damaged checkpoint changes no variable."""
+    """Opens a checkpoint after verifying all checksums, so that damage changes no variable."""
 
     @functools.cache
     def chief_archives() -> Archives:

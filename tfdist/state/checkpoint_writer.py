@@ -54,7 +54,7 @@ _ALIGNMENT = 64
 
 
 def all_gather_json(group: ProcessGroup, value: _Plain, purpose: str) -> list[_Plain]:
-    """Returns the plain values of all ranks; in an elastic job, of those that are left."""
+    """Gathers a JSON value from each rank; an elastic job leaves out the ranks that it has lost."""
     data = json.dumps(value).encode()
     longest = int(group.all_gather_stacked(np.array([len(data)]), purpose).max())
     return [
@@ -105,8 +105,8 @@ class CheckpointWriter:
 
     1. `prepare`: the lowest rank that holds a shard copies it. A rank that cannot reach the folder
        sends its shards to rank 0.
-    2. `start`: a thread writes this rank's files. Rank 0 commits its own once it sees the others,
-       and removes old files.
+    2. `start`: a thread writes this rank's files. Once rank 0 sees the other ranks' files, it
+       commits its own file and removes old ones.
     3. `wait`: all ranks learn the outcome.
 
     Args:
@@ -190,7 +190,9 @@ class CheckpointWriter:
         about: About,
         checksum_frozen: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """Takes the snapshot, and empties `state`; rank 0's `about` counts.
+        """Copies this rank's shards for writing, and empties `state`.
+
+        Only rank 0's `about`, the metadata, is stored.
 
         `checksum_frozen` returns signed 64-bit checksums of this rank's shards of the arrays that
         training is not expected to change. The call may be repeated if a rank is lost in it.
@@ -237,9 +239,10 @@ class CheckpointWriter:
             self._write.start()
 
     def wait(self) -> bool:
-        """Waits for the write, if any; False if a lost rank has taken a part of it along.
+        """Waits for the pending write, and raises on all ranks if it has failed on any.
 
-        Raises any rank's failure on all.
+        Returns True if the checkpoint was committed, or skipped for holding NaN or infinity.
+        Returns False if no write was pending, or if a rank was lost before it had written its part.
         """
         write = self._write
         purpose = "wait for a checkpoint"
@@ -474,7 +477,8 @@ class _Contents(NamedTuple):
     def files_of(self, rank: int) -> dict[File, list[Block]]:
         """Returns the blocks of the files that a rank has to write, in the order of writing.
 
-        The frozen file comes first, so the other one proves that both are complete.
+        The file of frozen arrays comes first, so once the rank's other file exists, both are
+        complete.
         """
         frozen = frozen_arrays(self.header)
         files = [File(rank)]
@@ -491,7 +495,7 @@ class _Retention(NamedTuple):
     own: OwnCheckpoints
 
     def outdated(self, names: list[str]) -> list[str]:
-        """Returns those to remove of some checkpoints, of which the newest is last."""
+        """Returns the checkpoints to remove among `names`, which are sorted from old to new."""
         between_epochs = [name for name in names if "-step-" not in name]
         kept = between_epochs[-1:] if self.keeps_epoch else []
         return [name for name in names[: -self.keep] if name not in kept]

@@ -24,7 +24,10 @@ _WORD_DTYPES = {1: tf.uint8, 2: tf.uint16, 4: tf.uint32}
 
 
 def checksum(variables: Sequence[tf.Variable], max_words: int | None = None) -> int:
-    """Returns 32 bits for the first copies of variables in order, or for `max_words` of each."""
+    """Returns one 32-bit checksum of the variables' first copies, which depends on their order.
+
+    With `max_words`, it reads only that many words of each variable.
+    """
     return zlib.crc32(_checksums(_views(map(first_copy, variables)), max_words).tobytes())
 
 
@@ -41,9 +44,10 @@ def checksums_of_values(values: Iterable[tf.Tensor | np.ndarray]) -> list[int]:
 
 
 def _views(local: Iterable[tf.Variable]) -> Iterator[tf.Tensor | np.ndarray]:
-    """Reads small variables in runs: alternating between TensorFlow and NumPy takes twice as long.
+    """Yields the values of variables, and reads small ones in groups of about one chunk.
 
-    A run is about a chunk, since TensorFlow duplicates a small variable after a sparse operation.
+    Alternating between TensorFlow and NumPy for each variable takes twice as long. Larger groups
+    would cost memory, since TensorFlow duplicates a small variable after a sparse operation.
     """
     run: list[tf.Tensor | np.ndarray] = []
     num_bytes = 0

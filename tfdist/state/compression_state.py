@@ -54,9 +54,10 @@ class CompressionState:
         self._by_model = weakref.WeakKeyDictionary({model: self.of_model(model)})
 
     def current(self, variable: tf.Variable | None = None) -> ReducerState:
-        """Returns the state of the running model.
+        """Returns the reducer state of the model whose Keras method is running.
 
-        A custom training loop has the state of the first variable whose gradient is reduced.
+        A custom training loop has no such model. Its state is kept with `variable`, the first
+        variable whose gradient is reduced.
         """
         call = current_call()
         if call:
@@ -66,7 +67,7 @@ class CompressionState:
         return _ResidualInfo(variable).reducer_state
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
-        """Arrays by name; residuals are stacked by rank."""
+        """Returns a model's compression state by checkpoint key; residuals are stacked by rank."""
         state = {}
         local = {}
         for name, (variable, is_residual) in self.of_model(model).variables.items():
@@ -95,7 +96,10 @@ class CompressionState:
         return state
 
     def load_state_dict(self, model: keras.Model, state: Mapping[str, np.ndarray]) -> None:
-        """Loads them; the store has summed this rank's share of the residuals."""
+        """Loads what `state_dict` has saved.
+
+        `StateStore` has already summed the saved residuals that this rank takes over.
+        """
         values = {
             key.split(" ", 2)[2]: saved
             for key, saved in state.items()

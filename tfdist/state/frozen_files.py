@@ -60,10 +60,10 @@ class FrozenFiles:
                 self._last = {key: about[key] for key in ("id", "place", "frozen")}
 
     def plan(self, header: About, arrays: Mapping[str, FrozenArray]) -> About:
-        """Chooses the frozen files of a checkpoint, and links those that exist.
+        """Chooses a checkpoint's files of frozen arrays, and reuses existing ones if it can.
 
-        Returns the entries to add to its `header`: "frozen" for the metadata, and "reuses_frozen".
-        Without frozen files there are none.
+        Returns the entries to add to `header`: "frozen" for the metadata, and "reuses_frozen". The
+        result is empty if the checkpoint gets no such files.
         """
         # An array that differs from the last save's is likely to change again.
         stable = {
@@ -101,7 +101,10 @@ class FrozenFiles:
         return stored if stored and 2 * _size(stored) >= self._last["frozen"]["bytes"] else {}
 
     def _reuse(self, header: About) -> bool:
-        """Gives a checkpoint the last frozen files, unless they are old, unreadable or modified."""
+        """Gives a checkpoint the last frozen files, and returns whether that was possible.
+
+        It is not if the files are old, unreadable or modified.
+        """
         written_at_s = self._last["frozen"].get("written_at_s")
         if not isinstance(written_at_s, int) or abs(time.time() - written_at_s) > MAX_AGE_S:
             return False

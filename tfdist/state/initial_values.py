@@ -69,7 +69,7 @@ class UndistributedUpdates:
                 self._updated[id(copy)] = (weakref.ref(variable), copy)
 
     def trained(self, variables: list[tf.Variable]) -> list[tf.Variable]:
-        """Returns those of some variables that are tracked."""
+        """Returns those of `variables` that this rank has trained outside of steps."""
         if not self._updated:
             return []
         self._release_deleted()

@@ -31,7 +31,7 @@ class _Start:
     """How the first strategy of this process began.
 
     Attributes:
-        state: That of all generators, when the script went on.
+        state: The state of all generators when `note_start` was first called.
         had_drawn: Whether the script had drawn from NumPy when a checkpoint first replaced the
             generator's state; None until then.
     """
@@ -54,7 +54,11 @@ def draw_seeds() -> str:
 
 
 def seeds_for_restart(stored: str) -> str:
-    """Returns the seeds that repeat a run from here on; empty if it is too late for that."""
+    """Returns the seeds with which this process can repeat the run that has the `stored` seeds.
+
+    Returns "" if it is too late for that: the script has drawn random numbers since its strategy
+    was created, or has seeded TensorFlow.
+    """
     if not _starts or _starts[0].state != _current_state() or _starts[0].is_tensorflow_seeded:
         return ""
     numbers, seed, torch = decode(stored)
@@ -64,7 +68,10 @@ def seeds_for_restart(stored: str) -> str:
 
 
 def has_other_draws(stored: str) -> bool:
-    """Returns whether the script has drawn other numbers from NumPy than the run of some seeds."""
+    """Returns whether NumPy has given the script other numbers than in an earlier run.
+
+    `stored` holds the seeds of that run. The result is False if the script has seeded NumPy itself.
+    """
     if not stored or not _starts or _now("").is_numpy_seeded:
         return False
     then, own = (numpy_part(decode(seeds)[0]) for seeds in (stored, _starts[0].seeds))
@@ -72,7 +79,10 @@ def has_other_draws(stored: str) -> bool:
 
 
 def note_resumption() -> None:
-    """Keeps a later `fit` from taking the random state of a checkpoint for the script's draws."""
+    """Records whether the script has drawn from NumPy, before a checkpoint replaces its state.
+
+    A later `fit` would otherwise mistake the loaded state for draws by the script.
+    """
     if _starts:
         _starts[0].had_drawn = _has_drawn()
 
@@ -127,7 +137,7 @@ def decode(seeds: str) -> tuple[np.ndarray, int, bytes]:
 
 
 def set_first_seeds(seeds: str) -> None:
-    """Gives a worker that joins a job the seeds with which that began."""
+    """Gives a joining worker the seeds with which its job began."""
     _starts[0].seeds = seeds
 
 

@@ -25,8 +25,9 @@ def restore_metrics(
 ) -> None:
     """Loads what `metric_state` returned.
 
-    Keras 2 creates metrics in the first step, so there one `adds` the state to that step's; that of
-    other replicas is ignored.
+    Keras 2 creates metrics only in the first step, so they are loaded after it: with `adds`, the
+    saved state is added to what that step has counted. Keras 2 ignores state that was saved with
+    another number of replicas.
     """
     values = _values(model)
     if state.shape != (group.size, len(values)):

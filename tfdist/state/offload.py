@@ -78,7 +78,10 @@ _by_handle = weakref.WeakValueDictionary[int, _Offloaded]()
 
 
 def offload(copies: Sequence[tf.Variable], values: tf.Tensor) -> None:
-    """Assigns a tensor in host memory to some copies; those on GPUs leave it there."""
+    """Assigns `values`, a tensor in host memory, to some copies of a variable.
+
+    For a copy on a GPU, the values stay in host memory until they are needed on the GPU.
+    """
     for copy in copies:
         if "GPU" not in copy.device or isinstance(copy, _Offloaded):
             fill(storage_of(copy), values)

@@ -69,7 +69,10 @@ class _PerRank(_Partial):
 
 
 class Owned(Placement):
-    """Held by `owner`, and perhaps by one rank of each other host; empty on all other ranks."""
+    """The placement of a variable that only the rank `owner` holds; it is empty on the others.
+
+    One rank of each other host may hold the variable too.
+    """
 
     # Gets the whole values, while other ranks are ready to send them.
     fetch: Callable[[], tf.Variable] | None = None
@@ -143,7 +146,7 @@ class Owned(Placement):
 
 
 class OwnRows(Owned):
-    """Split by rows over `holders`, in their order."""
+    """The placement of a variable whose rows are divided among the ranks `holders`, in order."""
 
     def __init__(self, rows: slice, holders: Sequence[int]) -> None:
         self._rows = rows

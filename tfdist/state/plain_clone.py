@@ -1,6 +1,7 @@
-"""Which weights a pipeline trained up to 1.0.0.
+"""Finds the weights that a pipeline trained up to 1.0.0, to migrate its checkpoints.
 
-They were those of a plain clone, with the changes that the script made to the clone.
+Those releases trained a "plain clone" of the model: a copy that forgets what was frozen or unfrozen
+inside a layer. The script's later changes to `trainable` did apply to that copy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class _Freezable(Protocol):
 
 
 class PlainClone(NamedTuple):
-    """The ids of its variables and of the trainable ones, each in Keras's order."""
+    """The ids of a plain clone's variables, and of its trainable ones, in Keras's order."""
 
     variables: list[int]
     trainable: list[int]

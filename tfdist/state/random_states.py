@@ -37,7 +37,10 @@ def _leads_to(state: tuple[int, ...], words: tuple[int, ...]) -> bool:
 
 
 def random_state() -> np.ndarray:
-    """Their states as one array of fixed length; integers below 2^32 are exact in float64."""
+    """Returns the states of both generators as one float64 array of fixed length.
+
+    Their integers are below 2^32, so float64 holds them exactly.
+    """
     _, python, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     return np.array(

@@ -22,7 +22,7 @@ class ScratchBudget:
         self._taken = 0
 
     def take(self, size: int, free: int) -> None:
-        """Books some bytes, given those that are free now, or raises `OSError`."""
+        """Reserves `size` bytes, or raises `OSError`; `free` is the disk's current free space."""
         if self._half is None:
             self._half = free // 2
         # The script may need the disk too, for example to download the values that it loads.

@@ -30,7 +30,7 @@ def get_input_seed() -> int:
 
 
 def set_input_seed(seed: int) -> None:
-    """Sets that seed, for the passes that begin from now on."""
+    """Sets the seed of `get_input_seed`, for passes over the data that begin from now on."""
     _input_seeds[0] = seed
 
 

@@ -83,7 +83,10 @@ class ShardLayout:
 
     @functools.cached_property
     def _shards_json(self) -> list[str]:
-        """The shards of each array. One `json.dumps` for all would keep the GIL from training."""
+        """The shards of each array, as JSON.
+
+        One `json.dumps` for all arrays would hold the GIL long enough to stall training.
+        """
         texts = []
         for column in range(len(self._shapes)):
             shards = self.shards_at(column)

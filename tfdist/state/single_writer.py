@@ -19,7 +19,10 @@ class OwnCheckpoints:
         self._ids: dict[str, set[str]] = {}  # of the saves under each name
 
     def begin(self, names: Collection[str]) -> None:
-        """Notes the files at the start of `fit`; a rank that takes over later does so then."""
+        """Records the checkpoints that exist at the start of `fit`.
+
+        A rank that becomes rank 0 later records them at its first `check`.
+        """
         self._found = set(committed(names))
 
     def add(self, name: str, checkpoint_id: str) -> None:

@@ -52,7 +52,7 @@ class StorageError(CheckpointError, OSError):
 
 
 class AbortedError(Exception):
-    """Raised by what fills a file, to discard it."""
+    """Raised by the `fill` function of `Storage.write`, to discard the file."""
 
 
 class Storage(abc.ABC):
@@ -83,7 +83,7 @@ class Storage(abc.ABC):
         return self._retried(self._sizes)
 
     def stamps(self, names: Collection[str]) -> dict[str, Stamp]:
-        """Returns the stamps of those of some files that exist."""
+        """Returns the `Stamp` of each named file; a file that does not exist is left out."""
         return self._retried(lambda: self._stamps(names))
 
     def link_all(self, sources: Mapping[str, str]) -> None:
@@ -359,7 +359,10 @@ def sync(path: str | os.PathLike[str]) -> None:
 
 
 def _cause(error: BaseException) -> BaseException:
-    """Looks behind the error of a write to a file that its failure has closed."""
+    """Returns the original error behind a `ValueError`.
+
+    A failed write may close its file, and the next write then raises `ValueError`.
+    """
     while isinstance(error, ValueError) and error.__context__:
         error = error.__context__
     return error

@@ -170,7 +170,7 @@ class StateStore:
 
     @property
     def variables(self) -> list[tf.Variable]:
-        """Those that were created in the strategy's scope, and still live."""
+        """The variables that were created in the strategy's scope and still exist."""
         return list(self._variables.values())
 
     def state_dict(self, model: keras.Model) -> dict[str, Shard]:
@@ -191,7 +191,7 @@ class StateStore:
     def load_state_dict(self, model: keras.Model, checkpoint: Checkpoint) -> StateDict:
         """Continues from a saved `state_dict`, on any number of ranks and with built optimizers.
 
-        Returns all but the variables.
+        Returns the checkpoint's arrays other than the variables, by key.
         """
         group = self._group
         state = {}
@@ -309,7 +309,7 @@ class StateStore:
                 assign(variable, tf.zeros(variable.shape, variable.dtype))
 
     def redistribute_metrics(self) -> None:
-        """Divides each metric's total among the replicas again, as a lost rank took its part."""
+        """Divides each metric's total among the replicas again, after a rank's part was lost."""
         for variable in self._variables.values():
             total = total_of(variable)
             if total is not None:

@@ -65,9 +65,10 @@ def shards_of(
     group: ProcessGroup,
     constant: Set[int],
 ) -> dict[str, Shard]:
-    """Does what `save_variables` does, for numbered variables that include those of `optimizers`.
+    """Returns this rank's shards of `variables`, with keys as in `save_variables`.
 
-    Those whose ids are in `constant` may hold NaN or infinity.
+    `variables` maps each number in the keys to a variable, and includes the variables of
+    `optimizers`. The variables whose ids are in `constant` may hold NaN or infinity.
     """
     state = {}
     pending_ids: set[int] = set()
@@ -153,7 +154,7 @@ def build_with(
     trained: list[keras.Variable],
     strategy: tf.distribute.Strategy,
 ) -> None:
-    """Builds an optimizer for some weights; without any, its first step will."""
+    """Builds an optimizer for the weights `trained`; without any, its first step builds it."""
     if trained:
         with strategy.scope():
             # Keras 2's loss scale does not build the one inside it.

@@ -43,7 +43,10 @@ class BatchShard(int):
         is_nonempty: bool,
         gpu: str | None = None,
     ) -> BatchShard:
-        """Creates the shard of a replica; given its `gpu`, the share is a tensor there."""
+        """Creates the shard of a replica that has `samples` of the batch's `total` samples.
+
+        If `gpu` is given, the `share` tensor is placed on that GPU.
+        """
         shard = cls.of_share(
             replicas,
             tf.math.divide_no_nan(tf.cast(samples, tf.float32), tf.cast(total, tf.float32)),
@@ -96,9 +99,10 @@ class BatchShard(int):
 
 
 def _passed_to(gpu: str, share: tf.Tensor) -> tf.Tensor:
-    """Returns a number from 0 to 1 on a GPU, without a copy, for which the host would wait.
+    """Returns `share`, a number from 0 to 1, as a tensor on a GPU.
 
-    A range of one element passes its start as an argument of its kernel.
+    A copy would make the host wait. A `Range` of one element needs no copy, since its start is
+    passed as an argument of its kernel.
     """
     with outside_xla():
         with tf.device("CPU:0"):

@@ -20,7 +20,7 @@ def run_with_xla(
     *,
     is_repeatable: bool,
 ) -> StepResults:
-    """Has XLA compile compute and update, in segments between the collectives."""
+    """Compiles a step's compute and update phases with XLA, in segments between the collectives."""
     notes = graph_state()
     repeated: list[str] = []
 

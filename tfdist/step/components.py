@@ -1,7 +1,7 @@
 """The component interface, and the phases of a step that a feature can supply.
 
 Each class here is also the default: plain synchronous data parallelism. A feature subclasses one of
-them, and knows no other.
+them, and does not depend on other features.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _Result = TypeVar("_Result")
 Pairs: TypeAlias = Sequence[tuple[Gradient, tf.Variable]]
 """Gradients with their variables, as optimizers take them."""
 Reduce: TypeAlias = Callable[[list[Gradient], Sequence[int] | None], list[Gradient]]
-"""Reduces gradients over all replicas; given an owner for each, to that rank only."""
+"""Sums gradients over all replicas; if owners are given, only a gradient's owner gets its sum."""
 Clip: TypeAlias = Callable[[list[Gradient]], list[Gradient]]
 """Clips gradients by value or by norm."""
 
@@ -153,18 +153,18 @@ class SyncPolicy(Component):
         raise NotImplementedError
 
     def begin_epoch(self, model: keras.Model) -> int | None:
-        """Returns how many steps the epoch has on this rank, if others have more or fewer."""
+        """Returns this rank's number of steps in the epoch; None if all ranks take equally many."""
         return None
 
     def common_steps(self) -> int | None:
-        """Returns how many steps of this epoch all ranks take, if some take more.
+        """Returns how many steps of this epoch every rank takes; None if all take equally many.
 
-        All call it after the first, before they save in it.
+        All ranks call it after the epoch's first step, before they save a checkpoint in that epoch.
         """
         return None
 
     def begin_steps(self, model: keras.Model) -> None:
-        """Runs before each execution."""
+        """Runs before each execution, which is one call of Keras's training function."""
 
     def take_batch(self, batch: object) -> object:
         """Runs in place of each step of `fit` if the policy `is_asynchronous`; returns its logs."""
@@ -245,9 +245,9 @@ class Recovery(Component):
         """Compares the settings of a joining worker with those of the job."""
 
     def share(self, message: bytes) -> bytes:
-        """Returns a decision that all ranks have, on a joining worker that of the job.
+        """Returns `message`; a joining worker gets the running job's message instead.
 
-        All make the same calls.
+        All ranks must make the same calls, and those already in the job pass the same message.
         """
         return message
 
@@ -259,9 +259,9 @@ class Recovery(Component):
         return False
 
     def remove_preempted(self) -> bool:
-        """Ends the preempted ranks, if the others can continue without them.
+        """Ends the preempted ranks if the others can continue without them.
 
-        Returns whether they do.
+        Returns whether the job continues.
         """
         return False
 
@@ -278,7 +278,7 @@ class Updater(Component):
     By default every rank updates every variable.
 
     Attributes:
-        is_partitioned: Whether variables have owners.
+        is_partitioned: Whether each variable is updated by one rank, its owner, and not by all.
         group_rank: This rank's index among the owners of variables.
     """
 
@@ -290,7 +290,10 @@ class Updater(Component):
         return None
 
     def reduce(self, pairs: Pairs, reduce: Reduce) -> list[Gradient | None]:
-        """Reduces gradients to where they are needed; None for those that only others need."""
+        """Reduces each gradient to the ranks that need it.
+
+        The result has None in place of a gradient that only other ranks need.
+        """
         return reduce([gradient for gradient, _ in pairs], None)
 
     def can_clip_shards(self) -> bool:
@@ -310,7 +313,10 @@ class Updater(Component):
     def from_owners(
         self, variables: Sequence[tf.Variable], compute: Callable[[tf.Variable], tf.Tensor]
     ) -> list[tf.Tensor]:
-        """Returns a tensor like each variable, computed by the holders of its optimizer state."""
+        """Returns `compute(variable)` for each variable, with the variable's shape.
+
+        Each is computed on the ranks that hold the variable's optimizer state.
+        """
         return list(map(compute, variables))
 
     def sum_over_owners(self, value: tf.Tensor) -> tf.Tensor:

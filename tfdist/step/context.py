@@ -109,7 +109,10 @@ class StepContext:
         return self.step.reaches(allowed_graphs)
 
     def refuse_unless_for_replicas(self, reason: str) -> None:
-        """Refuses what differs from one process on a shard, unless the user has chosen that.
+        """Raises for an operation whose result on a shard differs from that of one process.
+
+        It does not raise if the user has said that the step describes one shard, by `strategy.run`
+        or `loss_reduction`, or if batches are not split.
 
         Raises:
             UnsupportedStepError: If the step is expected to give the result of one process.

@@ -62,7 +62,7 @@ class StepExecution:
     Args:
         runner: The strategy's runner.
         step: The state of the step.
-        facts: What was known of it before any trace.
+        facts: What was known of the step before any trace.
         decision: The decision on these facts.
         fn: The step of one replica.
         arguments: The replicas' shards, and the keyword arguments.
@@ -139,7 +139,11 @@ class StepExecution:
             return planned.run()
 
     def _raise_for_failed_trace(self, error: Exception | None) -> NoReturn:
-        """Raises the step's own error, unless it fails only on the global batch."""
+        """Raises after a step could not be traced on the global batch.
+
+        If the step fails on shards too, or is a `data_parallel` function, its own error is raised.
+        Otherwise the error says that the step is written for replicas.
+        """
         if error is not None and self._facts.caller is Caller.DATA_PARALLEL:
             raise error
         with self._step.override(is_for_replicas=True):

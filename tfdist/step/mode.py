@@ -11,11 +11,11 @@ class Mode(enum.StrEnum):
     """How the replicas run a step."""
 
     DIRECT = "direct"
-    """Each runs it unchanged on its shard, and their gradients are all-reduced."""
+    """Each replica runs the step unchanged on its shard, and the gradients are all-reduced."""
     PARTITIONED = "partitioned"
-    """It is traced once on the global batch, and `tfdist.spmd` divides that graph."""
+    """The step is traced once on the global batch, and `tfdist.spmd` divides that graph."""
     WHOLE_BATCH = "whole batch"
-    """Each runs it on all samples, which is right but no faster than one process."""
+    """Each replica runs the step on all samples: correct, but no faster than one process."""
 
 
 class Reason(enum.Enum):
@@ -143,7 +143,7 @@ def decide(facts: Facts, evidence: Evidence | None = None) -> Decision:
 
 
 def _why_direct(facts: Facts) -> Reason | None:
-    """Returns why a step is right on shards as it is written, if it is."""
+    """Returns why a step is correct on shards as it is written; None if that is not known."""
     options = facts.options
     if facts.caller is Caller.SCRIPT:
         return Reason.CUSTOM_LOOP
@@ -157,7 +157,7 @@ def _why_direct(facts: Facts) -> Reason | None:
 
 
 def _why_no_global_batch(facts: Facts) -> Reason | None:
-    """Returns why a step must run on shards whatever its code is, if it must."""
+    """Returns why a step must run on shards whatever its code is; None if it need not."""
     if not facts.options.partition_steps:
         return Reason.NOT_PARTITIONED
     if facts.is_local_step:

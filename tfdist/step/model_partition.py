@@ -112,9 +112,10 @@ class ModelPartition:
         return totals
 
     def tie(self, variables: Sequence[tf.Variable], updates: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Gives all holders of a tied weight its owner's update; this is a collective of them.
+        """Returns `updates`, in which each tied weight has the update of its owner.
 
-        Updates would otherwise differ, since each holder rounds or compresses its own.
+        A tied weight is one that the stages of several ranks train. Their updates would otherwise
+        differ, since each rank rounds or compresses its own. This is a collective of those ranks.
         """
         if not self._is_divided:
             return updates

@@ -17,13 +17,14 @@ class NoiseScaleMeter:
     S = B * (small - big) / (R - 1)         G = (R * big - small) / (R - 1)
     ```
 
-    Since the mean of |g_r|^2 is |G|^2 + S / b_r, both are unbiased. Their moving averages are
-    `noise` and `signal`; a step whose gradient is not finite, or in which one replica has all
-    samples, is left out.
+    S estimates the variance of one sample's gradient, summed over its elements, and G the squared
+    norm of the true gradient. Since the mean of |g_r|^2 is G + S / b_r, both estimates are
+    unbiased. Their moving averages are `noise` and `signal`; a step whose gradient is not finite,
+    or in which one replica has all samples, is left out.
 
     Args:
-        elements: How many elements the gradients have; a reduction of less than half as many is one
-            of statistics.
+        elements: How many elements the gradients have; an all-reduce of less than half as many is
+            taken to carry statistics, and is not measured.
         smoothing: The decay of the moving averages.
     """
 

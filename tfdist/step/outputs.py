@@ -17,7 +17,7 @@ from tfdist.xla.scopes import XlaInfo
 
 AllReduce: TypeAlias = Callable[[list[Copies]], list[Gradient]]
 StepResults: TypeAlias = tuple[object, dict[str, tf.Tensor]]
-"""What the replicas return, and for a custom step the global value of each number in its logs."""
+"""A pair: what the replicas return, and a custom step's logs as values of the global batch."""
 _SUM = tf.VariableAggregation.SUM
 
 

@@ -64,10 +64,10 @@ class PartitionedUpdater(Updater):
         """Gives all ranks the updated variables."""
 
     def on_variable_created(self, variable: tf.Variable) -> None:
-        """Lets new slots share one buffer of their initial value, which TensorFlow copies on write.
+        """Lets new optimizer slots with equal initial values share one buffer.
 
-        So the whole state never takes memory, although anything may read or load it until the first
-        step releases it.
+        TensorFlow copies the buffer on a write. So the whole optimizer state never takes memory at
+        once, although it can be read or loaded until the first step releases it.
         """
         weight = VariableInfo(variable).slot_of
         size = variable.shape.num_elements() or 0
@@ -161,7 +161,10 @@ class PartitionedUpdater(Updater):
     def _held(
         self, optimizer: keras.optimizers.Optimizer | None
     ) -> list[tuple[tf.Variable, tf.Variable]]:
-        """Returns each variable that `fit` partitions, with the weight whose owner holds it."""
+        """Returns the optimizer slots that `fit` partitions, each paired with its weight.
+
+        The weight's owner holds the slot.
+        """
         by_id = {}
         for inner in nested(optimizer):
             for slot, variable in slots_of(inner):

@@ -91,8 +91,8 @@ def why_global_batch(loss: keras.losses.Loss, y_true: object, y_pred: tf.Tensor)
 
     The result is "" if the loss has one value per sample that depends on that sample only.
 
-    It is traced again with an unknown batch size, and its graph analyzed; if it has a rule, only
-    its output shape.
+    The loss is traced again with an unknown batch size, and its graph is analyzed. For a loss that
+    `is_per_sample_loss` knows, only the output shape is checked.
     """
     if loss not in _reasons:
         _reasons[loss] = _analyze(loss, y_true, y_pred)
@@ -125,7 +125,8 @@ def loss_of_global_batch(
     gradient of a replica's samples = dL / d(its samples) / share
     ```
 
-    The division is needed because L is multiplied by the share, and gradients are summed.
+    `share` is the replica's fraction of the batch's samples. The division is needed because L is
+    multiplied by the share, and gradients are summed.
 
     The Keras mask of the predictions is gathered with them.
     """

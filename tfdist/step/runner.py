@@ -99,7 +99,8 @@ class StepRunner:
         partitioning: Traces steps on the global batch, and records how they run.
         shard_check: Refuses steps that must run on shards, and may be wrong on them.
         has_global_outputs: Whether the last step has returned the values of one process.
-        has_global_metrics: Whether it has computed its metrics from their state over all ranks.
+        has_global_metrics: Whether the last step has computed its metrics from their state over all
+            ranks.
         is_called_by_keras: Whether Keras is calling `Strategy.run`. Whoever else does, such as a
             callback, has written the function for replicas.
         dummies: Supplies a sample to replicas that have none.
@@ -286,7 +287,7 @@ class StepRunner:
         )
 
     def runs_directly(self, call: Call | None) -> bool:
-        """Returns whether the steps of a Keras method, or of none, run unchanged on shards."""
+        """Returns whether the steps of a Keras method run unchanged on shards; True without one."""
         return call is None or decide(self.expected_facts(call)).mode is Mode.DIRECT
 
     def may_partition(self, call: Call | None) -> bool:
@@ -464,7 +465,7 @@ class StepRunner:
         owners: Sequence[int] | None = None,
         extra: Sequence[Copies] = (),
     ) -> list[Gradient]:
-        """Sums gradients and `extra`, with the weights of `StepContext.weighted` on the former."""
+        """Sums gradients and `extra` over the replicas; only the gradients are weighted first."""
         weighted = [self.context.weighted(gradient) for gradient in gradients]
         step = self.context.step
         meter = self.noise_scale_meter
@@ -607,7 +608,10 @@ def set_static_shapes(pairs: Pairs) -> None:
 
 
 def runner_of(strategy: tf.distribute.Strategy) -> StepRunner:
-    """Returns a strategy's runner; for TensorFlow's strategies, one that stays in this process."""
+    """Returns a strategy's runner.
+
+    TensorFlow's own strategies get a new runner, which does not communicate with other processes.
+    """
     if is_ours(strategy):
         return strategy.extended.runner
     return StepRunner(group_of(strategy))

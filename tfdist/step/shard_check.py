@@ -45,8 +45,8 @@ class ShardCheck:
 
         Args:
             step: The step.
-            facts: What is known of it.
-            decision: Why it has no global batch.
+            facts: What is known of the step.
+            decision: Why the step has no global batch.
             batch: One replica's shard of the batch.
 
         Raises:

@@ -92,7 +92,7 @@ class Step:
         self.restart()
 
     def restart(self) -> None:
-        """Discards the progress, to start in the current graph."""
+        """Resets what the step has recorded, so that it can be traced in the current graph."""
         self._shapes: list[str] = []
         self._description = self._purpose
         self.num_reductions = 0
@@ -148,7 +148,7 @@ class Step:
             self._description += ", in compiled segments"
 
     def enter_barrier(self) -> str:
-        """Returns the purpose that each step's barrier compares between ranks."""
+        """Calls `before_barrier`, and returns the text that the barrier compares between ranks."""
         self.before_barrier()
         return (
             f"{self._description}, on the whole batch" if self.is_whole_batch else self._description

@@ -19,14 +19,18 @@ _Result = TypeVar("_Result")
 
 
 class Weights(Component):
-    """Supplies the weights to all phases. By default each replica holds them unsharded."""
+    """Decides how the model's weights are stored during a step.
+
+    By default each replica holds all weights in full. With `shard_weights`, a subclass keeps only a
+    shard of them on each rank.
+    """
 
     def begin_step(self) -> bool:
         """Returns whether the step must go through `partition`."""
         return False
 
     def partition(self, step: Step, run_phases: Callable[[], _Result]) -> _Result:
-        """Traces a step so that it works on shards."""
+        """Traces `run_phases` so that it works with sharded weights; by default, just calls it."""
         return run_phases()
 
     def reduce_scatter(
@@ -62,5 +66,5 @@ class StageWeights:
 
 
 def stage_weights_of(weights: Weights) -> StageWeights:
-    """Returns the component itself if it shards the weights of stages, or else the default."""
+    """Returns `weights` if it shards the weights of stages, or else a default `StageWeights`."""
     return weights if isinstance(weights, StageWeights) else StageWeights()

@@ -60,7 +60,8 @@ class EpochTime(NamedTuple):
 
     Attributes:
         epoch: Its number, from 0.
-        samples: Those of all ranks; NaN if the input does not declare its batch size.
+        samples: The number of samples of all ranks; NaN if the input does not declare its batch
+            size.
         seconds: The time of each part.
         events: Resumes and changes of membership, in words.
         slow_rank: The rank for which the others waited, if one stands out.
@@ -164,7 +165,11 @@ def compare_ranks(seconds: Seconds, steps: int, ranks: Sequence[StepTimes]) -> d
 
 
 def slow_rank(ranks: Sequence[StepTimes]) -> int | None:
-    """Returns the rank that waits less than half as long as a typical other one, if any does."""
+    """Returns the rank that holds up the others; None if no rank stands out.
+
+    A slow rank waits least. It stands out if it waits less than half as long as the median of the
+    other ranks.
+    """
     active = _with_steps(ranks)
     if len(active) < 2:
         return None

@@ -38,7 +38,7 @@ class History:
         return add_up([*(epoch.seconds for epoch in self.epochs), self.endings])
 
     def to_state(self) -> dict[str, object]:
-        """Returns plain values."""
+        """Returns the history as lists and dictionaries, for a checkpoint."""
         epochs = [
             {**epoch._asdict(), "seconds": _stored(epoch.seconds), "events": list(epoch.events)}
             for epoch in self.epochs

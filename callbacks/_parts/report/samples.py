@@ -12,9 +12,10 @@ from tfdist.integration.fit.ramped_input import are_arrays
 
 
 def dataset_batch_size() -> int | None:
-    """Returns the size of a full batch if `fit` reads a dataset, which a ramp may change.
+    """Returns the current size of a full batch if `fit` reads a `tf.data.Dataset`; else None.
 
-    Python input is not asked, since it would produce a batch and may draw random numbers.
+    `BatchSizeRamp` may change that size. Python input is not asked for its size, since it would
+    have to produce a batch and may draw random numbers.
     """
     return declared_batch_size() if isinstance(_training_input(), tf.data.Dataset) else None
 

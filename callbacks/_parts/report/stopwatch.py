@@ -1,4 +1,4 @@
-"""A stopwatch that gives each moment to exactly one part."""
+"""A stopwatch that counts each moment toward exactly one `Part`, such as a step or a callback."""
 
 import operator
 from collections.abc import Callable
@@ -32,7 +32,7 @@ class Stopwatch:
 
     @property
     def phase(self) -> Part:
-        """The part that has the time while nothing interrupts it."""
+        """The part that time counts toward while nothing interrupts it."""
         return self._stack[0]
 
     def switch(self, phase: Part, *, ended_as: Part | None = None) -> None:

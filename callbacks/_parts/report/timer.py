@@ -40,7 +40,7 @@ class Lap(NamedTuple):
         opening_steps: The steps of the first execution in `fit`; 0 in later epochs.
         seconds: The remaining time.
         steps: The remaining steps.
-        handed_bytes: What these steps passed to the backend.
+        handed_bytes: The bytes that the remaining steps passed to the communication backend.
     """
 
     opening: Seconds
@@ -57,9 +57,9 @@ class FitTimer:
     change which part gets a moment.
 
     Args:
-        runner: That of the model's strategy.
+        runner: The step runner of the model's strategy.
         report: The callback that calls the other methods.
-        callbacks: Those of the `fit`, whose order numbers the callbacks of one class.
+        callbacks: The callbacks of the `fit`. Several of one class are numbered in this order.
         started_s: When `fit` was called, by `time.perf_counter`.
 
     Attributes:

@@ -64,7 +64,7 @@ class Trace:
             tf.profiler.experimental.stop()
 
     def end_training(self) -> None:
-        """Says so if `fit` has ended before the first step to trace."""
+        """Stops the profiler, and warns if `fit` has ended before the first step to trace."""
         if self._is_pending:
             _log.warning(
                 "`profile_batch` writes no trace: it begins at step %d, and `fit` took %d.",

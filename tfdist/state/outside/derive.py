@@ -97,7 +97,10 @@ class OutsideState:
 
     @classmethod
     def at(cls, model: keras.Model, paths: Iterable[Sequence[str]]) -> OutsideState:
-        """Follows the paths that another process has found, and leaves out those that end early."""
+        """Finds the state at the paths that another process has recorded.
+
+        A path that leads to no variable or optimizer in this process is left out.
+        """
         state = cls()
         for path in paths:
             root, *steps = path
@@ -126,7 +129,10 @@ class OutsideState:
         return list({id(variable): variable for variable in variables}.values())
 
     def created_after(self, mark: tf.Tensor) -> list[str]:
-        """Describes the variables that are younger than a tensor, and no generator's."""
+        """Describes the variables that were created after the tensor `mark`.
+
+        The variables of global random generators are left out.
+        """
         return [
             f"{''.join(path)}: {name_and_shape(unwrap(value))}"
             for path, value in self.holders.items()

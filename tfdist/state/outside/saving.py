@@ -29,7 +29,10 @@ _EXCLUDE = "To resume without it, pass it in CheckpointAndResume(exclude=[...]).
 
 
 class _Entry(TypedDict):
-    """An optimizer or a single variable, whose arrays have `count` numbers from `first` on."""
+    """The metadata of an optimizer or a single variable outside the model.
+
+    Its arrays in the checkpoint are numbered from `first` to `first + count - 1`.
+    """
 
     path: list[str]
     first: int
@@ -58,7 +61,10 @@ class SavedOutside:
         return self._state.variables
 
     def paths(self) -> list[Path]:
-        """Returns what this rank has saved, loaded or used; refuses what cannot be saved."""
+        """Returns the paths of the outside state that this rank has saved, loaded or used.
+
+        Raises `UnsupportedError` if the training step uses state that cannot be saved.
+        """
         used = OutsideState.of_steps(self._model).without(self._excluded_variables())
         if used.lost:
             raise UnsupportedError(

@@ -34,11 +34,11 @@ class Assigned(NamedTuple):
 
 
 class _MetricInfo(Record):
-    """A variable that a step has summed over the ranks."""
+    """What is recorded about a metric's variable, which steps sum over the ranks."""
 
     metric_number = Field[int]()
     is_spread = Field[bool](False)
-    """Whether any step leaves a part of its sum on each rank."""
+    """Whether any step leaves a part of the metric's state on each rank, and not all on rank 0."""
 
 
 class SummedMetrics:
@@ -56,7 +56,7 @@ class SummedMetrics:
         self.variables[info.metric_number] = variable
 
     def compare(self, by_rank: Sequence[Assigned]) -> None:
-        """Raises if a reset has missed some of a metric's state."""
+        """Raises if only some ranks have reset or updated a metric whose state others hold too."""
         for number, variable in self.variables.items():
             ranks = [rank for rank, assigned in enumerate(by_rank) if number in assigned.metrics]
             has_all_state = 0 in ranks and not _MetricInfo(first_copy(variable)).is_spread

@@ -94,7 +94,11 @@ class AgreementChecker:
         return self._group.global_world.rank
 
     def metrics_of(self, step_name: str) -> SummedMetrics:
-        """Returns a new record; an eager step's barrier comes first, and needs its last run's."""
+        """Returns the record of the metric variables that a step sums.
+
+        A trace gets a new record. An eager step keeps the record of its previous run, since its
+        barrier needs the record before the step has run again.
+        """
         metrics = SummedMetrics(self._metric_numbers)
         if tf.executing_eagerly():
             return self._eager_metrics.setdefault(step_name, metrics)
@@ -106,7 +110,10 @@ class AgreementChecker:
             self.refused.pop().read()
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
-        """Has the next step compare a dataset's arrays, the constants of its maps, and a batch."""
+        """Makes the next step compare a dataset between the ranks.
+
+        It compares the dataset's arrays, the constants of its `map` functions, and one batch.
+        """
         arrays = [
             array
             for array in source_arrays(dataset)
@@ -294,7 +301,11 @@ class StepComparison:
 
 
 def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
-    """Returns whether a rank has a new trace, which must have the constants of the others."""
+    """Returns whether the ranks' constants should be compared.
+
+    They should if any rank has a new trace, unless the ranks have drawn different random numbers
+    while tracing.
+    """
     # What Python draws within a step differs with each trace, in one process too. Once a rank has
     # traced such a step alone, as for a short shard, it draws other numbers than the others.
     states = {status.after_draws for status in statuses}

@@ -127,7 +127,10 @@ def _float_attributes(op_type: str) -> list[str]:
 
 
 def _is_operand(tensor: tf.Tensor) -> bool:
-    """Returns False for a value that is only returned or logged, as the time of day may be."""
+    """Returns whether a tensor is used in a computation.
+
+    A value that is only returned or logged, such as the time of day, is not.
+    """
     for op in tensor.consumers():
         if op.type in CASTS:
             if _is_operand(op.outputs[0]):

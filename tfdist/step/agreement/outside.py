@@ -1,4 +1,4 @@
-"""Compares the variables that a step uses although its model does not list them, as a teacher's.
+"""Compares the variables that a step uses but its model does not list, such as a teacher's.
 
 Each is compared once, when the first trace that uses it runs. From then on, `Assignments` notices
 if ranks change it differently. Values are read right after tracing, since the step may write them
@@ -46,9 +46,10 @@ class OutsideVariables:
 
     Args:
         variables: What the trace uses besides the variables of its model.
-        assignments: Checks those that all ranks turn out to have.
-        is_local: Whether it is a local step. Earlier ones may have changed the variables since the
-            other ranks have read them, so the values from the first trace are kept.
+        assignments: Tracks later assignments to the variables that all ranks turn out to have.
+        is_local: Whether the trace is of a local step. Earlier local steps may have changed the
+            variables since the other ranks have read them, so the values from the first trace are
+            kept.
     """
 
     def __init__(
@@ -97,9 +98,9 @@ class OutsideVariables:
 def check_values(by_rank: Sequence[Sequence[Value]]) -> list[_Kind]:
     """Raises if the ranks' variables differ; returns the kinds that all ranks have compared.
 
-    Names may differ between a loaded network and one that was built, so variables are paired by
-    dtype, shape and age. Ranks have unequal numbers of a kind if one logs a variable of its own, or
-    has just joined an elastic job; that kind is left out.
+    A kind is a dtype with a shape. Names may differ between a loaded network and one that was
+    built, so variables are paired by dtype, shape and age. Ranks have unequal numbers of a kind if
+    one logs a variable of its own, or has just joined an elastic job; that kind is left out.
     """
     first, *others = map(_by_kind, by_rank)
     common = [kind for kind in first if all(len(one[kind]) == len(first[kind]) for one in others)]

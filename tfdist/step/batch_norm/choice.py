@@ -84,7 +84,10 @@ class BatchNormChoice:
         return self._is_auto and not self._options.pipelined and bool(_unsynchronized(model))
 
     def synchronizes(self, call: Call | None) -> bool:
-        """Returns whether a Keras method's steps, or the script's own, use the global batch."""
+        """Returns whether batch normalization uses the global batch in the steps of `call`.
+
+        `call` is a Keras method, or None for steps that the script runs itself.
+        """
         if call is None or not self._is_auto or self._options.pipelined:
             return self._options.sync_batch_norm is True
         # The script composes each such batch, as a GAN does of real and generated samples.
@@ -100,7 +103,10 @@ class BatchNormChoice:
         return not (is_read_eagerly and self._may_watch(call))
 
     def synchronizes_batch(self, sizes: Sequence[int] | None) -> bool:
-        """Returns the same for a hand-written step, given the static sizes of its arguments."""
+        """Returns whether batch normalization uses the global batch in a hand-written step.
+
+        `sizes` are the static batch sizes of the step's arguments, if they are known.
+        """
         if self._options.sync_batch_norm != "auto":
             return self._options.sync_batch_norm is True
         return not sizes or self._is_small(sizes[0])
@@ -146,7 +152,10 @@ class BatchNormChoice:
                 )
 
     def watch(self, call: Call, *, can_synchronize: bool) -> None:
-        """Has the first batch of a `fit` examined, unless its steps are synchronized anyway."""
+        """Arranges for `judge` to examine the first batch of a `fit`.
+
+        That is skipped if the steps synchronize batch normalization anyway.
+        """
         self._can_synchronize = can_synchronize
         is_settled = can_synchronize and self.synchronizes(call)
         self._watched = call if self._may_watch(call) and not is_settled else None
@@ -192,13 +201,16 @@ class BatchNormChoice:
             tf.cond(is_watching, record_all, lambda: None)
 
     def judge(self, *, may_switch: bool = False) -> None:
-        """Applies the rule to the first batch, once. Then this is a collective of all ranks.
+        """Checks whether the shards of the first batch are large enough and alike.
+
+        It does so once after `watch`, and that call is a collective: every rank must make it. Other
+        calls do nothing.
 
         Args:
             may_switch: Whether no step has run on that batch yet.
 
         Raises:
-            UnsupportedStepError: If it needs synchronized statistics, and cannot get them.
+            UnsupportedStepError: If the batch needs synchronized statistics, and cannot get them.
         """
         call = self._watched
         if call is None:

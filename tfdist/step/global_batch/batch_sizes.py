@@ -33,7 +33,7 @@ class SizesNeededError(Exception):
     """Asks the caller of a step to trace it again with static batch sizes.
 
     Attributes:
-        is_optional: Whether the step is right without them, only slower.
+        is_optional: Whether the step is also correct without static sizes, and only slower.
     """
 
     def __init__(self, *, is_optional: bool) -> None:

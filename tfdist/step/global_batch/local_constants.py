@@ -1,8 +1,8 @@
 """Refuses a step whose constants may stand for the replica count or the per-replica batch size.
 
 Such a constant is right under `tf.distribute`, and wrong on the global batch. It cannot be told
-from one that merely has the same value, so a script that has read `num_replicas_in_sync` must say
-which it means.
+from an unrelated constant with the same value, so a script that has read `num_replicas_in_sync`
+must state whether its step describes one replica or the global batch.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LocalConstants:
     factor: int | None = None
 
     def check_plan(self, plan: Plan) -> None:
-        """Looks at the scaling of losses and gradients in a traced step."""
+        """Raises if a traced step scales a loss or a gradient by one of these numbers."""
         for node in walk(plan.block) if self.meanings else ():
             if node.op.type not in (*_PRODUCTS, *_QUOTIENTS):
                 continue
@@ -62,7 +62,7 @@ class LocalConstants:
                     raise self._refusal(divisor, f" at {user_line(node.op)}")
 
     def check_operation(self, kind: str, inputs: Sequence[object]) -> None:
-        """Looks at a product or quotient that has run eagerly."""
+        """Raises if an eager product or quotient scales by one of these numbers."""
         if self.meanings and (divisor := self._divisor(kind, list(map(_scalar, inputs)))):
             raise self._refusal(divisor, "")
 
@@ -88,7 +88,7 @@ class LocalConstants:
 
 @contextlib.contextmanager
 def checking_eagerly(constants: Callable[[], LocalConstants]) -> Iterator[None]:
-    """Looks at the scaling of the scalars and vectors that an eager replica computes.
+    """Raises if an eager replica scales a scalar or a vector by one of the `LocalConstants`.
 
     `constants` is called each time, since the step may read the number of replicas as it runs.
     """
@@ -137,12 +137,15 @@ def local_constants(
 
 
 def per_replica_size(batch_size: int | None, replicas: int) -> int | None:
-    """Returns the size of each shard, if all are equal."""
+    """Returns the size of each shard; None if the batch size is unknown or not divisible."""
     return None if batch_size is None or batch_size % replicas else batch_size // replicas
 
 
 def has_per_replica_shape(plan: Plan, replicas: int, batch_size: int | None) -> bool:
-    """Returns whether the per-replica batch size, and not the global one, meets the batch axis."""
+    """Returns whether a step seems to have the per-replica batch size fixed in a shape.
+
+    That is so if the plan's constants for the batch axis include that size, but not the global one.
+    """
     size = per_replica_size(batch_size, replicas)
     return size is not None and size in plan.constants and batch_size not in plan.constants
 

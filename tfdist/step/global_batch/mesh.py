@@ -131,6 +131,6 @@ def register_copies(variable: tf.Variable) -> None:
 
 
 def variable_of(handle: tf.Tensor) -> tf.Variable | None:
-    """Returns the distributed variable of which a captured tensor is a copy's handle, if any."""
+    """Returns the distributed variable that a handle belongs to; None for any other tensor."""
     reference = _HandleInfo(handle).copy_of
     return None if reference is None else reference()

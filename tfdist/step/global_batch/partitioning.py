@@ -74,7 +74,10 @@ class Partitioning:
         return attempt
 
     def is_first(self, step: Step) -> bool:
-        """Returns whether a step has yet to succeed, and notes when it does."""
+        """Returns whether no step of this name and model has succeeded yet.
+
+        It also arranges to record this step's success.
+        """
         names = self._checked.setdefault(self if step.model is None else step.model, set())
         step.on_success.append(functools.partial(names.add, step.name))
         return step.name not in names

@@ -98,8 +98,8 @@ def call_per_sample(
         function: The function.
         arguments: Its positional and keyword arguments.
         name: Its name in messages.
-        is_declared: Whether the user vouches for it. If not, one that has state, or that cannot be
-            left to the replicas, is traced like any other code.
+        is_declared: Whether the user has declared the function per-sample. If not, a function that
+            has state, or that cannot be left to the replicas, is traced like any other code.
         is_pure: Whether it is known to depend on its arguments alone.
     """
     flat = list(map(read_if_variable, tf.nest.flatten(arguments)))

@@ -67,7 +67,10 @@ def is_only_replica() -> bool:
 
 @contextlib.contextmanager
 def with_whole_batch(has_whole_batch: bool) -> Iterator[None]:
-    """Sets whether a real replica answers as the only one; its optimizer must not."""
+    """Sets whether the replica API answers the calling replica as if it were the only one.
+
+    It must be off while the replica's optimizer runs, which needs the real replicas.
+    """
     before = _thread.has_whole_batch
     _thread.has_whole_batch = has_whole_batch
     try:
@@ -77,7 +80,7 @@ def with_whole_batch(has_whole_batch: bool) -> Iterator[None]:
 
 
 def is_called_by_user() -> bool:
-    """Returns whether the user's code has called the caller.
+    """Returns whether the function that asks was called by the user's code, and not a library.
 
     TensorFlow needs true answers, as when it writes summaries on replica 0 only.
     """

@@ -52,7 +52,7 @@ class ReplicaCountReads:
 
     Attributes:
         is_read_in_step: Whether a step that describes the global batch has read it.
-        agreed: What any rank had done with it when the running Keras method began.
+        agreed: What any rank had done with the number when the running Keras method began.
     """
 
     def __init__(self) -> None:
@@ -74,7 +74,10 @@ class ReplicaCountReads:
         return CountUse(self._replicas, not all(read.is_used for read in self._reads))
 
     def agree(self, gather: Callable[[int], Sequence[int]]) -> None:
-        """Combines the ranks' uses, since often only one prints. `gather` is a collective."""
+        """Sets `agreed` from the uses of the number on all ranks; `gather` is a collective.
+
+        The uses may differ, since often only one rank prints the number.
+        """
         replicas, is_hidden = divmod(max(gather(2 * self.own.replicas + self.own.is_hidden)), 2)
         self.agreed = CountUse(replicas, bool(is_hidden))
 
@@ -164,7 +167,7 @@ def _tracked(value: Number, read: _Read) -> Number:
     targets={"tensorflow.python.framework.constant_op": ["_constant_impl"]},
 )
 def _patch_constants(patch: Patch) -> None:
-    """Sees the number of replicas in the function behind `tf.constant` and all conversions."""
+    """Detects when the number of replicas becomes a tensor, by `tf.constant` or a conversion."""
     original = constant_op._constant_impl
 
     @functools.wraps(original)

@@ -68,7 +68,10 @@ class Reporter:
         return "\n".join("\n".join(lines) for lines in self._explanations.get(model, {}).values())
 
     def partitioned(self, step: Step, planned: PartitionedStep, *, warns: bool) -> None:
-        """Reports a planned step; unless it `warns`, a lack of speed-up is no news."""
+        """Records and logs how a planned step runs.
+
+        If the step falls back to the whole batch, it warns of that only if `warns` is True.
+        """
         name = step.name
         plan = planned.plan
         inputs = planned.gathered_inputs

@@ -46,7 +46,10 @@ def is_tracing_globally() -> bool:
 
 
 def is_at_top_level() -> bool:
-    """Returns whether that code is outside of any loop, branch or nested function."""
+    """Returns whether the calling code is directly in the global trace.
+
+    It is not inside a loop, a branch or a nested `tf.function`.
+    """
     return _GraphInfo(tf.compat.v1.get_default_graph()).is_global
 
 
