@@ -1,7 +1,8 @@
 """How the processes of a job prove to each other that they belong to it.
 
-Each process decides from its own launch, and nothing is negotiated: a stranger would otherwise ask
-for the weakest method. Processes that decide differently refuse each other.
+Each process chooses the method from its own launch settings. The method is never negotiated, since
+an intruder could then ask for the weakest one. Processes that choose different methods refuse each
+other.
 """
 
 import enum
@@ -38,7 +39,9 @@ class Method(enum.Enum):
 
 
 def choose_methods(launch: Launch, environ: Mapping[str, str]) -> tuple[Method, ...]:
-    """Returns the methods that suit a job, of which it uses the first that is available.
+    """Returns the authentication methods that suit a job, in order of preference.
+
+    The job uses the first method that is available.
 
     Example:
         >>> launch = Launch("TF_CONFIG", 0, 2, "tcp", (), addresses=("a:2222", "b:2222"))
@@ -59,7 +62,9 @@ def choose_methods(launch: Launch, environ: Mapping[str, str]) -> tuple[Method, 
 
 
 def find_key(launch: Launch, environ: Mapping[str, str]) -> str:
-    """Returns the key that the job's processes must prove; "" if it admits its listed hosts.
+    """Returns the key that each process of the job must prove that it knows.
+
+    Returns "" if the job uses no key, and admits processes by the addresses of their hosts.
 
     Raises:
         LaunchError: If no method is available, or the key file is not private.
@@ -83,7 +88,7 @@ def find_key(launch: Launch, environ: Mapping[str, str]) -> str:
 
 
 def wrong_key_error(launch: Launch, environ: Mapping[str, str], peer: str) -> LaunchError:
-    """Returns the error of a process whose key another process of the job has refused."""
+    """Returns the error to raise when `peer`, another process, has refused this process's key."""
     if secret(environ):
         cause = f"{KEY} differs between them, or is not set there"
     elif Method.HOME_KEY in choose_methods(launch, environ):

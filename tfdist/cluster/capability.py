@@ -26,7 +26,10 @@ WORKING_TENSORFLOW = "pip install 'tensorflow[and-cuda]==2.20.*'"
 
 
 class Conflict(NamedTuple):
-    """A GPU that is too new for a build of TensorFlow. All are versions, such as "10.0"."""
+    """A GPU that is too new for a build of TensorFlow.
+
+    Every field is a version number, such as "10.0".
+    """
 
     tensorflow: str
     built_with_cuda: str
@@ -55,7 +58,7 @@ def is_affected(tensorflow: str) -> bool:
 
 
 def find_conflict(tensorflow: str, cuda: str, capabilities: Iterable[Version]) -> Conflict | None:
-    """Returns the conflict of a build with the first GPU that has one.
+    """Returns the `Conflict` of the first GPU that is too new for a build; None if no GPU is.
 
     `cuda` is the version that TensorFlow was built with; "" if there is none, or it is unknown.
 
@@ -74,7 +77,10 @@ def find_conflict(tensorflow: str, cuda: str, capabilities: Iterable[Version]) -
 
 
 def read_build_cuda(build_info: Mapping[str, object], include: str) -> str:
-    """Returns the CUDA version of a build, from `tf.sysconfig`'s facts and folder of headers."""
+    """Returns the CUDA version that TensorFlow was built with; "" if it is unknown.
+
+    `build_info` and `include`, the folder of TensorFlow's headers, come from `tf.sysconfig`.
+    """
     if "cuda_version" in build_info:
         return str(build_info["cuda_version"])
     try:  # the wheels of 2.22 state it only here
@@ -86,9 +92,10 @@ def read_build_cuda(build_info: Mapping[str, object], include: str) -> str:
 
 
 def read_host_capabilities() -> list[Version]:
-    """Returns the compute capabilities of this host's GPUs; empty if NVML cannot tell them all.
+    """Returns the compute capabilities of this host's GPUs; empty if any cannot be read.
 
-    Unlike CUDA, NVML neither follows CUDA_VISIBLE_DEVICES nor keeps a script from changing it.
+    They are read with NVML, NVIDIA's management library. Unlike CUDA, NVML ignores
+    CUDA_VISIBLE_DEVICES, and a script can still change that variable after NVML has been used.
     """
     try:
         nvml = ctypes.CDLL("libnvidia-ml.so.1")

@@ -43,7 +43,10 @@ def has_started() -> bool:
 
 
 def may_find_gpus() -> bool:
-    """Returns whether TensorFlow may find GPUs. Asking it would fix CUDA_VISIBLE_DEVICES."""
+    """Returns whether TensorFlow may find GPUs, without making it look for them.
+
+    Once TensorFlow has looked for GPUs, changes to CUDA_VISIBLE_DEVICES have no effect.
+    """
     if context.context()._physical_devices is not None:  # it has looked already
         return bool(tf.config.list_physical_devices("GPU"))
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
@@ -62,12 +65,12 @@ def gpu_identity() -> str:
 
 
 def share_gpus(local_rank: int, local_size: int) -> range:
-    """Hides the GPUs of other processes.
+    """Divides a host's GPUs among its processes, and hides those of the other processes.
 
-    Returns the indices of this one's among the logical GPUs that TensorFlow will have.
+    Returns the indices of this process's GPUs among the logical GPUs that TensorFlow will have.
 
-    What the user has hidden stays hidden. Once TensorFlow has started nothing can be hidden, and
-    the others are only left unused.
+    GPUs that the user has hidden stay hidden. Once TensorFlow has started, no GPU can be hidden, so
+    the GPUs of the other processes stay visible and are left unused.
     """
     gpus = tf.config.get_visible_devices("GPU")
     if not gpus:
@@ -84,9 +87,10 @@ def _count_logical(gpus: list[tf.config.PhysicalDevice]) -> int:
 
 
 def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
-    """Prepares the GPUs that the user has named.
+    """Prepares the GPUs that the user has named, and returns the names to use from now on.
 
-    Returns the names that they have afterwards, since TensorFlow counts from 0.
+    With `hides_others`, all other GPUs are hidden if that is still possible. TensorFlow numbers the
+    visible GPUs from 0, so ["GPU:2", "GPU:3"] then becomes ["GPU:0", "GPU:1"].
     """
     gpus = tf.config.get_visible_devices("GPU")
     short = [short_name(name) for name in names]
@@ -102,7 +106,10 @@ def claim_gpus(names: Sequence[str], *, hides_others: bool) -> list[str]:
 
 
 def _show_only(gpus: list[tf.config.PhysicalDevice]) -> None:
-    """Hides all other GPUs, and enables memory growth unless it is off or memory is limited."""
+    """Hides all GPUs except `gpus`, and enables memory growth on `gpus`.
+
+    Memory growth is left alone if the script has turned it off or has set a memory limit.
+    """
     tf.config.set_visible_devices(gpus, "GPU")
     has_limit = any(map(tf.config.get_logical_device_configuration, gpus))
     if not has_limit and False not in map(tf.config.experimental.get_memory_growth, gpus):
@@ -122,9 +129,10 @@ def find_devices(names: Sequence[str]) -> list[str]:
 
 
 def stage_devices(devices: Sequence[str] | int | None, mine: list[str]) -> list[str]:
-    """Resolves the devices of pipeline stages from names, a count, or None for all of `mine`.
+    """Returns the devices on which the stages of a pipelined model run.
 
-    Stages may share a device.
+    `devices` is a list of names, a number of devices to take from `mine`, or None for all of
+    `mine`. A name may be repeated, so that several stages share a device.
     """
     if devices is None:
         return mine

@@ -1,6 +1,6 @@
 """What NVIDIA's driver says of this host's GPUs.
 
-TensorFlow is not asked, since it would take their memory.
+This module does not ask TensorFlow, which would allocate the GPUs' memory.
 """
 
 import ctypes

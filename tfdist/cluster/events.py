@@ -86,7 +86,7 @@ def _decode(part: str) -> Event | None:
 
 
 def tell_wrapper(kind: Kind) -> None:
-    """Writes an event into this rank's output, if a wrapper captures that."""
+    """Writes an event into this rank's output, if `tfdist run` captures that output."""
     if os.environ.get(CAPTURED) != "1":
         return
     # The script may have redirected either stream to a file, where an event does not belong.

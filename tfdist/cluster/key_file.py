@@ -68,7 +68,11 @@ def read_key(path: pathlib.Path) -> str:
 
 
 def _create(path: pathlib.Path) -> None:
-    """Publishes a complete file by a hard link, which never replaces one, even on NFS."""
+    """Creates a key file, unless another process creates it first.
+
+    The key is written to a temporary file, which is then hard-linked to `path`. So no process sees
+    a partial file, and an existing file is never replaced, even on NFS.
+    """
     with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=f"{path.name}.") as draft:
         if not _is_private(os.fstat(draft.fileno())):
             raise PermissionError(f"The file system of {path} keeps no file private")

@@ -92,7 +92,10 @@ def local_slot(environ: Mapping[str, str]) -> tuple[int, int] | None:
 
 
 def collective_ports(environ: Mapping[str, str], count: int) -> range:
-    """Returns `count` ports from the one that the user chose; empty if any port will do."""
+    """Returns `count` consecutive ports, starting at TFDIST_COLLECTIVE_PORT.
+
+    The range is empty if that variable is not set, which means that any port will do.
+    """
     text = environ.get(COLLECTIVE_PORT)
     if not text:
         return range(0)
@@ -219,7 +222,10 @@ def read_launch(environ: Mapping[str, str]) -> Launch | None:
 
 
 def claim_rank(launch: Launch) -> None:
-    """Records for its future children that this process has joined the job."""
+    """Records in the environment that this process has joined the job.
+
+    Child processes inherit the record, by which `is_inherited` tells them from real ranks.
+    """
     os.environ[RANK_CLAIM] = f"{os.getpid()} {_digest(launch)}"
 
 
@@ -235,13 +241,13 @@ def is_inherited(launch: Launch, environ: Mapping[str, str]) -> bool:
 
 
 def is_child_of_rank(environ: Mapping[str, str]) -> bool:
-    """Returns whether a rank has started this process, such as a worker of a pool."""
+    """Returns whether this process was started by a rank, as a worker of a process pool is."""
     launch = read_launch(environ) if RANK_CLAIM in environ else None
     return launch is not None and is_inherited(launch, environ)
 
 
 def _yields_to_platform(launch: Launch | None, environ: Mapping[str, str]) -> bool:
-    """Returns whether a platform's variables, if there are any, describe this process better."""
+    """Returns whether a platform's variables, if they are set, take precedence over `launch`."""
     if launch is None or (launch.size == 1 and not launch.addresses):
         return True
     # torchrun's ranks inherit the variables of whatever has started it once on each node.
@@ -276,7 +282,7 @@ def _has_other_step_tasks(environ: Mapping[str, str]) -> bool:
 
 
 def _refuse_incomplete_launcher(environ: Mapping[str, str]) -> None:
-    """Refuses a launcher's variables that show other processes, but do not describe the job."""
+    """Raises if a launcher's variables imply several processes, but some variables are missing."""
     for launcher in _LAUNCHERS:
         has_peers = read_integer(environ, launcher.rank) > 0
         # SLURM_NTASKS is also set in a batch script, which is one process.

@@ -64,7 +64,7 @@ def dumps(value: object) -> bytes:
 
 
 def dumps_noting_models(value: object) -> tuple[bytes, bool]:
-    """Returns what `dumps` does, and whether the value holds a Keras model."""
+    """Returns the result of `dumps`, and whether the value holds a Keras model."""
     stream = io.BytesIO()
     pickler = _Pickler(stream)
     pickler.dump(value)
@@ -75,7 +75,8 @@ def dumps_noting_models(value: object) -> tuple[bytes, bool]:
 def keeping_classes() -> Iterator[None]:
     """Restores the classes of `__main__` after results have been unpickled.
 
-    cloudpickle replaces their methods by ones that see only a copy of the notebook's variables.
+    When cloudpickle loads an instance of such a class, it replaces the methods of the class. The
+    new methods would see only a copy of the notebook's variables.
     """
     classes = filter(inspect.isclass, list(vars(sys.modules["__main__"]).values()))
     saved = [(cls, dict(vars(cls))) for cls in classes if cls.__module__ == "__main__"]
@@ -118,7 +119,11 @@ def _custom_objects(value: object, seen: set[int]) -> Iterator[Callable[..., obj
 def _by_name(
     definitions: Iterable[Callable[..., object]], config: str, keras: ModuleType
 ) -> dict[str, object]:
-    """Returns the definitions that have a name of their own; Keras must find the others itself."""
+    """Returns classes and functions by name, leaving out lambdas and names that several share.
+
+    Keras must find the omitted definitions itself. Raises `CheckpointError` if the model's `config`
+    uses a shared name, and Keras could not tell which definition it means.
+    """
     namesakes: dict[str, set[Callable[..., object]]] = {}
     for definition in definitions:
         namesakes.setdefault(definition.__name__, set()).add(definition)

@@ -1,6 +1,7 @@
-"""How far each rank of an elastic job has come.
+"""Records how far each rank of an elastic job has come, such as "training" or "saved".
 
-Exit codes cannot tell: such a job survives ranks that fail.
+`tfdist run` needs these outcomes to tell whether the job has succeeded. The ranks' exit codes are
+not enough, since an elastic job survives ranks that fail.
 """
 
 import contextlib
@@ -28,9 +29,10 @@ def record_outcome(outcome: Outcome, *, only_after: Outcome | None = None) -> No
 
 
 def record_members(epoch: int, ranks: Iterable[int]) -> None:
-    """Writes the ranks that continue after an agreement, so that `tfdist run` waits for no others.
+    """Writes to a file which ranks continue, after the ranks have agreed on the job's members.
 
-    The file holds the `epoch` and `members` of an event.
+    `tfdist run` then waits only for those ranks. The file holds the `epoch` and `members` fields of
+    an `events.Event`.
     """
     if os.environ.get(SAVES):
         with contextlib.suppress(OSError):
@@ -39,9 +41,9 @@ def record_members(epoch: int, ranks: Iterable[int]) -> None:
 
 
 def exit_code(outcomes: Collection[str]) -> int:
-    """Returns the job's code, by the outcomes that were reported.
+    """Returns the job's exit code, given the outcomes that its ranks have reported.
 
-    A chief that is lost with its host reports none.
+    If the chief is lost together with its host, the chief's outcome is missing.
 
     Example:
         >>> exit_code({"training", "trained", "saved"})

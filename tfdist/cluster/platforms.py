@@ -153,7 +153,11 @@ def _read_generic(environ: Mapping[str, str]) -> Task | None:
 
 
 def _sagemaker_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Returns the variables of SageMaker's training toolkit; without it, reads them from a file."""
+    """Returns the variables that SageMaker's training toolkit sets.
+
+    In a SageMaker job without the toolkit, they are derived from SageMaker's configuration file. In
+    all other cases the result is `environ` itself.
+    """
     has_file = "TRAINING_JOB_NAME" in environ and _SAGEMAKER_CONFIG.exists()
     if "SM_HOSTS" in environ or not has_file:
         return environ
@@ -221,7 +225,7 @@ def _read_skypilot(environ: Mapping[str, str]) -> Task | None:
 
 
 def _refuse_incomplete_world(environ: Mapping[str, str]) -> None:
-    """Refuses PyTorch's variables if they show other processes that no platform explains."""
+    """Raises if PyTorch's variables imply several processes, but RANK or WORLD_SIZE is missing."""
     has_peers = (
         read_size(environ, "WORLD_SIZE") > 1
         or read_size(environ, "LOCAL_WORLD_SIZE") > 1
@@ -294,5 +298,5 @@ def _check_hosts(name: str, hosts: object) -> list[str]:
 
 
 def _derive_port(number: int) -> int:
-    """Returns a port that depends only on a number, and never equals it."""
+    """Derives a port from a number. The port always differs from the number itself."""
     return _DERIVED_PORTS[number % len(_DERIVED_PORTS)]

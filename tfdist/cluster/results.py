@@ -16,7 +16,7 @@ from tfdist.cluster.session import Generators
 
 
 class Deferred:
-    """The pickled outcome of a rank. It stays on disk, without a name, until it is loaded."""
+    """The pickled result of a rank, kept in an open but deleted file until it is loaded."""
 
     def __init__(self, path: pathlib.Path) -> None:
         # NFS cannot remove a folder with an open file, so the file leaves that of the run.
@@ -37,7 +37,10 @@ class Deferred:
 
 
 class Results(list[object]):
-    """A list that loads a `Deferred` item when it is read, and all before any other operation."""
+    """A list of results that loads a `Deferred` item when the item is first read.
+
+    Operations that need all items, such as `==` or `sort`, first load them all.
+    """
 
     def __getitem__(self, index: SupportsIndex | slice) -> object:  # type: ignore[override]
         # An index out of range raises here, as in any list.

@@ -7,7 +7,9 @@ _ABSENT = object()
 
 
 def differences(settings: Sequence[Mapping[str, object]]) -> list[str]:
-    """Lists the settings that differ between ranks, and only counts those beyond `MAX_LINES`.
+    """Lists the settings that differ between ranks.
+
+    After `MAX_LINES` settings, a last line says how many more differ.
 
     Example:
         >>> differences([{"fit": {"epochs": 2}}, {"fit": {"epochs": 3}}])
@@ -73,5 +75,5 @@ def _name(value: object) -> str:
 
 
 def _round(value: object) -> str:
-    """Prints a float32 learning rate as the user wrote it."""
+    """Formats a value, with floats rounded so that a float32 learning rate looks as written."""
     return f"{value:.6g}" if isinstance(value, float) else _name(value)

@@ -27,7 +27,9 @@ _SHELL = "4294967290"  # the step ID of the interactive shell that `salloc` open
 
 
 def read_allocation(environ: Mapping[str, str], processes: int = 0) -> tuple[str, ...]:
-    """Lists an allocation's nodes as node:tasks; empty within a step, whose tasks already run.
+    """Lists the nodes of a Slurm allocation, each as "node:number of tasks".
+
+    The result is empty outside an allocation, and inside a job step, whose tasks already run.
 
     With more `processes` than tasks the counts are left out, so that nodes are oversubscribed.
 
@@ -135,7 +137,10 @@ def expand_counts(text: str) -> list[int]:
 
 
 def _expand_entry(parts: list[str], num_earlier: int) -> list[str]:
-    """Returns the names of one entry, if they and the earlier ones are within the limits."""
+    """Expands one entry of a node list, such as `gpu[08-10]`, to its node names.
+
+    Raises if a name is too long, or if these nodes and the `num_earlier` before them are too many.
+    """
     choices = []
     count = 1
     length = 0

@@ -75,7 +75,7 @@ def _choose_form(addresses: tuple[str, ...]) -> tuple[object, tuple[str, str] | 
 
 
 def _unpack(cluster: object) -> object:
-    """Returns the cluster that `_choose_form` has compressed; any other as it is."""
+    """Decompresses a "cluster" that `_choose_form` has compressed; returns other values as is."""
     if not (isinstance(cluster, str) and cluster.startswith(_PACKED)):
         return cluster
     try:
@@ -91,8 +91,9 @@ def _unpack(cluster: object) -> object:
 def read_tf_config(text: str) -> TfConfig:
     """Finds this process's rank: the chief comes first, then the workers by index.
 
-    Unknown and repeated keys are accepted only in a job of several tasks. Elsewhere they may hide
-    the other tasks, without which this one would train alone.
+    Unknown and repeated keys are accepted only in a job of several tasks. If the text seems to
+    describe at most one task, such a key may be a mistake that hides the other tasks, and this
+    process would train alone.
 
     Raises:
         InvalidArgumentError: If the text is malformed, incomplete or too large.

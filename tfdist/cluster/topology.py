@@ -61,10 +61,10 @@ class Topology:
         return self.ranks_on(self.hosts[rank]).index(rank)
 
     def turn(self, rank: int) -> int:
-        """Returns the phase in which a rank runs a chief-first block.
+        """Returns the phase in which a rank runs the code inside `chief_first`.
 
-        Rank 0 runs in phase 0, the first rank of every other host in phase 1, and the rest in phase
-        2.
+        Rank 0 runs in phase 0, the first rank of every other host in phase 1, and all remaining
+        ranks in phase 2.
         """
         if rank == 0:
             return 0
@@ -87,7 +87,7 @@ class Topology:
 def device_share(count: int, local_rank: int, local_size: int) -> range:
     """Returns the indices of a host's devices that one of its processes gets.
 
-    The shares of all differ by at most one.
+    The numbers of devices that the processes get differ by at most one.
 
     Example:
         >>> [list(device_share(5, rank, 2)) for rank in range(2)]

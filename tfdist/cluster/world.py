@@ -52,22 +52,25 @@ class World:
 
     @property
     def has_peers(self) -> bool:
-        """Whether there are other processes, or may be."""
+        """Whether the job has other processes, including hidden ones and ones that may join."""
         return self.size > 1 or self.is_elastic or self.in_local_step
 
     @property
     def has_other_replicas(self) -> bool:
-        """Whether there is more than one replica, or may be."""
+        """Whether the job has other replicas, including hidden ones and ones that may join."""
         return self.num_replicas > 1 or self.is_elastic or self.in_local_step
 
     @property
     def splits_batches(self) -> bool:
-        """Whether several replicas share a step's batch, or may; unlike one in a local step."""
+        """Whether a step's batch is divided among several replicas, or may be once ranks join.
+
+        Unlike `has_other_replicas`, this ignores the ranks that are hidden during a local step.
+        """
         return self.num_replicas > 1 or self.is_elastic
 
     @property
     def alone(self) -> World:
-        """This rank alone, for a local step."""
+        """A world of only this rank, for a local step: a step without the other ranks."""
         here = Topology((self.topology.hosts[self.rank],), (self.num_local,))
         return World(0, here, in_local_step=True)
 

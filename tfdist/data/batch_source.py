@@ -61,7 +61,7 @@ class BatchSource(Protocol):
 
     @property
     def repeats_work(self) -> bool:
-        """Whether `shard_input` could save this rank work."""
+        """Whether this rank processes other ranks' samples too, which `shard_input` could avoid."""
         return False
 
     @property
@@ -84,7 +84,10 @@ class BatchSource(Protocol):
         """Returns this source without its first steps, to resume within an epoch."""
 
     def skippable(self) -> Skippable | None:
-        """Returns a version of `dataset` that can drop its first steps without decoding them."""
+        """Returns a version of `dataset` that can drop its first steps without decoding them.
+
+        Returns None if this source has no such version.
+        """
         return None
 
     def check_shards(self, shards: Sequence[object]) -> None:

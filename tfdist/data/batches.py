@@ -106,7 +106,10 @@ def take_shards(batch: _Batch, replicas: Sequence[int], num_replicas: int) -> tu
 
 
 def _dynamic_sizes(components: Sequence[tf.Tensor]) -> tf.Tensor | None:
-    """Returns the components' lengths as a vector; None unless all are dense and dynamic."""
+    """Returns the number of rows of each component, as a vector.
+
+    Returns None unless all components are dense tensors whose batch size is not static.
+    """
     if not components or not all(map(_has_dynamic_size, components)):
         return None
     ranks = [component.shape.rank for component in components]
@@ -216,9 +219,10 @@ def empty_like(spec: tf.TypeSpec) -> tf.Tensor | tf.RaggedTensor | tf.SparseTens
 def pad_to_longest(
     shards: Sequence[_Batch], padding: Padding, longest: Callable[[tf.Tensor], tf.Tensor]
 ) -> tuple[_Batch, ...]:
-    """Pads this rank's shards, which have equal lengths, to the longest sample of all ranks.
+    """Pads this rank's shards to the length of the longest sample on any rank.
 
-    `longest` returns the maximum of a length over the ranks.
+    The shards must already be padded to one common length. `longest` returns the maximum of a
+    length over all ranks.
     """
 
     def pad(

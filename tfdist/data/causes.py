@@ -9,7 +9,10 @@ from typing import NamedTuple
 
 
 class Cause(enum.Enum):
-    """An explanation and a remedy. In the explanation, `{}` stands for a `Reason`'s detail."""
+    """A reason for extra input work: its explanation and its remedy.
+
+    In the explanation, `{}` stands for the `detail` of a `Reason`.
+    """
 
     def __init__(self, explanation: str, remedy: str) -> None:
         self.explanation = explanation
@@ -94,7 +97,7 @@ class Unsent(Cause):
 
 
 class Unsplit(Cause):
-    """Why an input falls back to the default, despite `shard_input`."""
+    """Why every rank reads all of an input, although `shard_input` is set."""
 
     UNKNOWN = (
         "tfdist cannot split `{}`",

@@ -56,7 +56,7 @@ class DummySamples:
         to_ranks: tf.Tensor | bool,
         to_devices: tf.Tensor | bool = False,
     ) -> tf.Tensor:
-        """Makes the first sample of a shard the dummy; returns a tensor for `fill` to wait for.
+        """Stores the shard's first sample as the dummy; returns a tensor that `fill` waits for.
 
         If `to_ranks` is true, this is a collective: every rank must call it.
 

@@ -74,7 +74,10 @@ def _introduce(reason: Reason) -> str:
 
 
 def explain_split(dataset: tf.data.Dataset, world: World) -> str:
-    """Describes a dataset's share, or raises `CannotSplitError`."""
+    """Describes which part of a dataset each rank reads under `shard_input`.
+
+    Raises `CannotSplitError` if the dataset cannot be split among the ranks.
+    """
     with tf.device("CPU:0"):
         share = split_pipeline(dataset, world)
     originals = set(sources(dataset))

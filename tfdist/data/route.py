@@ -80,7 +80,7 @@ class Facts:
 
 
 class Choice(NamedTuple):
-    """A route, and the reasons why no route that saves more work applies."""
+    """The chosen route, and the reasons why no faster route could be used."""
 
     route: Route
     reasons: tuple[Reason, ...] = ()

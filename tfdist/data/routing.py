@@ -199,10 +199,12 @@ def global_input(
 
 
 def _cannot_seed_shards(dataset: tf.data.Dataset, facts: Facts) -> bool:
-    """Returns whether Python code under `shard_input` would augment the shards of all ranks alike.
+    """Returns whether every rank must map all samples for Python augmentation to stay random.
 
-    Stateful code that every rank runs may shuffle with Python's generators, so they stay equal. A
-    function with `stateful=False` then draws other numbers for each sample only if it sees all.
+    That is the case under `shard_input` if a pipeline has both stateful Python code and a Python
+    function with `stateful=False`. The stateful code may shuffle, so Python's random generators
+    must stay equal on all ranks. If the other function then ran on shards, it would draw the same
+    numbers for every rank's shard.
     """
     if not (facts.shard_input and facts.num_ranks > 1 and calls_stateful_python(dataset)):
         return False

@@ -74,14 +74,17 @@ class ShardingPlan:
             yield from plan.walk()
 
     def global_nodes(self) -> list[Node]:
-        """Returns the last global node of each branch; up to there, the pipeline is unchanged."""
+        """Returns the last node of each branch that runs on all samples as written.
+
+        The pipeline is unchanged up to and including these nodes.
+        """
         if self.scope == "global":
             return [self.node]
         return [node for plan in self.inputs for node in plan.global_nodes()]
 
     @property
     def reasons(self) -> list[Reason]:
-        """Why transformations need all samples, the last first."""
+        """The reasons why transformations need all samples, the last transformation first."""
         return [plan.reason for plan in self.walk() if plan.reason]
 
     @property
@@ -109,8 +112,9 @@ def plan_sharding(dataset: Node) -> ShardingPlan:
     own samples                                     take shard -> map(decode) -> batch
     ```
 
-    A map commutes with what only selects or reorders elements. The search ends at the first
-    transformation that needs all samples. If no map can be sharded, everything is global.
+    A map can be moved after transformations that only select or reorder elements. The search ends
+    at the first transformation that needs all samples. If no map can be sharded, everything is
+    global.
     """
     plan = _of_batches(dataset)
     return plan if plan.is_sharded else _all_global(plan)
@@ -201,7 +205,7 @@ def _why_global(node: Node) -> Reason | None:
 
 
 def _why_not_deferred(node: Node, inputs: tuple[ShardingPlan, ...]) -> Reason | None:
-    """Returns why a map cannot wait until its input has been batched and sharded."""
+    """Returns why a map cannot wait until its input is batched and sharded; None if it can."""
     sizes = [source.element_bytes for plan in inputs for source in plan.global_nodes()]
     if None in sizes:
         return Reason(Unsharded.UNEQUAL_SHAPES)

@@ -26,7 +26,10 @@ class Shard(enum.Enum):
 
 
 class Split(enum.Enum):
-    """How `shard_input` gives a rank its share of a transformation; the manual shows the values."""
+    """How `shard_input` gives a rank its share of a transformation's output.
+
+    The values are the descriptions that the manual shows.
+    """
 
     SOURCE = "A rank takes some of its elements"
     ONE_TO_ONE = "Runs on the share"

@@ -10,7 +10,10 @@ from tfdist.elastic.retry import Operation, Retrier
 
 
 class PlaceholderControlPlane(LocalControlPlane):
-    """Stands in for the job until a worker has joined it: a rank 0 that always agrees."""
+    """The control plane of a joining worker until it has joined the job.
+
+    It pretends that the worker is rank 1 of 2, and that rank 0 always sends the same values.
+    """
 
     rank = 1
     size = 2

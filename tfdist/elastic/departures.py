@@ -27,9 +27,10 @@ _strategy_numbers = itertools.count()  # the strategies of a process share its m
 
 
 class Departures:
-    """Removes ranks that are preempted, stall or fail, and ends the job with a true exit code.
+    """Removes ranks that are preempted, stall or fail, and chooses the process's exit code.
 
-    `position` returns the number of the current `fit`, and of the committed operations.
+    `position` is a function that returns the number of the current `fit`, and the number of
+    collective operations that this rank has committed.
     """
 
     def __init__(
@@ -101,7 +102,11 @@ class Departures:
             self._mesh.announce({"failed": [self._strategy_number, *self._position()]})
 
     def _failed_ranks(self, age_s: float) -> list[int]:
-        """Returns the ranks whose `fit` raised `age_s` ago, short of this rank's operation."""
+        """Returns the ranks that this rank would wait for in vain, because their `fit` raised.
+
+        A rank counts if it raised in the same `fit`, at least `age_s` seconds ago, and before it
+        had committed the operation that this rank is in.
+        """
         fit, committed = self._position()
         before_s = time.monotonic() - age_s
         return [
@@ -113,7 +118,7 @@ class Departures:
         ]
 
     def record(self) -> None:
-        """Records the outcome so far, since a rank that is killed cannot."""
+        """Writes this rank's outcome so far to its file, in case the rank is killed later."""
         if self._saves():
             record_outcome("saving")
         elif self._has_trained:
@@ -126,9 +131,11 @@ class Departures:
         return self._has_trained and self._group.rank == 0
 
     def remove_preempted(self, hand_over: Callable[[bool], None] = lambda leaves: None) -> bool:
-        """See `Recovery.remove_preempted`.
+        """Lets preempted ranks exit; returns whether the job continues without them.
 
-        All ranks call it between two steps, and then `hand_over` before any leaves.
+        Returns False, and no rank exits, if fewer than `--min-np` ranks would remain. All ranks
+        must call this between two steps. Before any rank exits, each calls `hand_over` with whether
+        it is leaving.
         """
         time.sleep(_SIGNAL_SKEW_S)
         leaves = self._coordinator.is_preempted
@@ -152,9 +159,9 @@ class Departures:
         return True
 
     def end_if_too_few(self, save: Callable[[], bool]) -> None:
-        """Ends the job below `--min-np`, with a checkpoint if possible.
+        """Calls `save` for a checkpoint and ends the job, if fewer than `--min-np` ranks remain.
 
-        The code after a `fit` may run on fewer ranks.
+        Nothing happens once `fit` has completed, since the code after it may run on fewer ranks.
         """
         if (
             self._has_trained
@@ -173,7 +180,7 @@ class Departures:
         raise SystemExit(TOO_FEW)
 
     def _serve_state(self) -> None:
-        """Waits for the other ranks to exit, if they may still read state that this one holds."""
+        """Waits for the other ranks to exit, if they may still read state that this rank holds."""
         if self._coordinator.has_failed or self._mesh.is_broken:
             return
         if any(state.is_needed_at_exit() for state in self._recoverables):
@@ -186,7 +193,7 @@ class Departures:
             self._leave_or_fail()
 
     def _leave_or_fail(self) -> None:
-        """Leaves the group, or reports by the exit code a failure that ends the job."""
+        """At exit, leaves the group, or sets the exit code if this rank has failed or left."""
         # A rank that exits within a `fit` counts as lost.
         if not self._coordinator.has_failed and (self._has_trained or not self._position()[0]):
             if self._saves():
@@ -207,7 +214,7 @@ class Departures:
             os._exit(FAILED_AFTER if self._saves() else TOO_FEW)
 
     def _do_others_continue(self) -> bool:
-        """Returns whether some rank stays in the `fit` that has raised here."""
+        """Returns whether some other rank continues the `fit` that has raised on this rank."""
         fit = [self._strategy_number, self._position()[0]]
         for _ in range(round(_FAIL_ALIKE_S / _POLL_S)):
             if self._mesh.is_evicted():  # also reads their messages

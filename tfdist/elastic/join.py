@@ -25,7 +25,9 @@ from tfdist.step.runner import runner_of
 
 
 class JoinCallback(keras.callbacks.Callback):
-    """Tracks the training position, and resumes a joining worker from the job's. It runs first.
+    """Tracks the training position, and moves a joining worker to the job's position.
+
+    It is the first callback in the list.
 
     ```
     worker    builds the model, and runs one step alone to trace it          the job trains
@@ -56,7 +58,10 @@ class JoinCallback(keras.callbacks.Callback):
         captures_of(self.model).watches_eager_steps = True
 
     def join(self, logs: object = None) -> None:
-        """Joins the job, on a joining worker; called after all `on_train_begin`."""
+        """Joins the running job, if this process is a joining worker.
+
+        It is called after `on_train_begin` of all callbacks.
+        """
         callback_attributes.begin(fit_callbacks())
         if not self._recovery.is_joining or self._recovery.skips_fit:
             return
@@ -70,7 +75,7 @@ class JoinCallback(keras.callbacks.Callback):
         self._resume(self._received["position"], self._received["validated"])
 
     def _resume(self, position: TrainingPosition, validated: int) -> None:
-        """Resumes at a position, with the data reshuffled as often as the job's."""
+        """Resumes at a position, with the data reshuffled as often as in the running job."""
         self._call.epochs.resume_at(self.model, position)
         replay_iterations(self._validation_data, validated)  # those of callbacks
 
@@ -150,7 +155,7 @@ class JoinCallback(keras.callbacks.Callback):
         }
 
     def why_incomplete(self, state: dict[str, object]) -> str:
-        """Says what a `job_state` lacks for this worker's callbacks; empty if nothing."""
+        """Explains what a `job_state` lacks that this worker's callbacks need; "" if nothing."""
         left_out = cast(list[callback_attributes.LeftOut], state["left_out"])
         return callback_attributes.why_incomplete(fit_callbacks(), left_out)
 

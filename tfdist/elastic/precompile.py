@@ -19,12 +19,13 @@ _SWITCH = "TFDIST_PRECOMPILE"
 def precompile(
     step: Callable[[], object], model: keras.Model, runner: StepRunner, min_ranks: int
 ) -> None:
-    """Repeats a step on the shards of a job with one rank less, and undoes it.
+    """Compiles the step for a job with one rank fewer, by running it and undoing its effects.
 
     This is a collective: every rank must call it.
 
-    XLA compiles for each shape, which takes far longer than the rest of a recovery. Under
-    `jit_compile="auto"` nothing is repeated, since the step may have fallen back to running Python
+    Losing a rank changes the shapes of the shards. XLA compiles the step again for each shape,
+    which takes far longer than the rest of a recovery. Under `jit_compile="auto"` nothing is run
+    unless `JitInfo.may_precompile` is set, since the step may have fallen back to running Python
     functions, which cannot be undone.
     """
     group = runner.group

@@ -13,9 +13,9 @@ _log = logging.getLogger(__name__)
 
 
 class Published:
-    """Messages by name.
+    """The named messages that a joining worker can fetch from the running job.
 
-    Each rank keeps all of them, since any may become the one that workers ask.
+    Every rank keeps all messages, since any rank may become the one that workers ask.
     """
 
     def __init__(self, members: Membership) -> None:
@@ -23,7 +23,7 @@ class Published:
         self._texts = dict[str, str]()
 
     def answer(self) -> bool:
-        """Answers the workers that ask; returns whether one waits to join."""
+        """Answers pending requests for messages; returns whether a worker is waiting to join."""
         return self._members.mesh.join_requests.answer(self._texts)
 
     def publish(self, name: str, message: bytes, *, replaces: bool = True) -> None:
@@ -39,14 +39,21 @@ class Published:
             raise SystemExit(NOBODY_LEFT) from error
 
     def share(self, name: str, message: bytes) -> bytes:
-        """Publishes and returns a message; on a joining worker, the job's instead."""
+        """Publishes `message` under a name, and returns it.
+
+        A joining worker ignores `message`, and publishes and returns the job's message of that
+        name.
+        """
         if self._members.is_joining:
             message = self.ask(name)
         self.publish(name, message)
         return message
 
     def publish_settings(self, name: str, settings: dict[str, object], *, compares: bool) -> None:
-        """Publishes this rank's settings; if it `compares`, they must be the job's."""
+        """Publishes this rank's settings under a name.
+
+        With `compares`, it first raises `RankMismatchError` if they differ from the job's settings.
+        """
         text = json.dumps(settings, sort_keys=True, default=str)
         if compares:
             different = differences([json.loads(self.ask(name)), json.loads(text)])

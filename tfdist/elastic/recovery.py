@@ -56,7 +56,7 @@ _NETWORK_CODECS = {
 class ElasticRecovery(ScriptProgress):
     """Replays the step in which a rank was lost among the remaining ranks, and lets workers join.
 
-    The `Job` of its `Retrier`.
+    It implements the `Job` protocol, through which its `Retrier` reconfigures the job.
     """
 
     can_repair = True

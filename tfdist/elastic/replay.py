@@ -1,4 +1,4 @@
-"""Keeps the batches and variables needed to replay a Keras 3 execution when a rank is lost."""
+"""Keeps the batches and variables needed to repeat a step when a rank is lost in it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ class Replayer(Protocol):
 
 
 class ReplayableStep:
-    """A train, test or predict function that holds its batches until they are committed."""
+    """Wraps a model's train, test or predict function, so that a step can be repeated.
+
+    The wrapper keeps a step's batches until the step is committed.
+    """
 
     def __init__(self, model: keras.Model, name: str, recovery: Replayer) -> None:
         self._model = model

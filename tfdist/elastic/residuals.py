@@ -29,12 +29,14 @@ _Shared = tuple[dict[str, tuple[str, np.ndarray | list[int]]], dict[str, np.ndar
 
 
 class Residuals:
-    """What a rank has computed and not sent yet. It may be lost, but is never applied twice.
+    """Manages the residuals: the parts of gradients that a rank has computed but not yet sent.
 
-    - A rank that repeats a step has the residuals from before it.
-    - A lost rank takes its residuals along.
-    - A joining worker starts with none.
-    - So does a rank that receives a step's outcome from others: it has sent a part of them.
+    Residuals may be lost, but are never applied twice. A rank that repeats a step gets back its
+    residuals from before that step. The residuals of a lost rank are lost with it, and a joining
+    worker starts with none.
+
+    A rank that receives a step's outcome from other ranks drops its residuals, since it has already
+    sent a part of them in that step.
     """
 
     def __init__(self, runner: StepRunner, members: Membership, control: ControlPlane) -> None:
@@ -94,15 +96,16 @@ class Residuals:
         return restore
 
     def admit(self, model: keras.Model, *, is_joining: bool) -> None:
-        """Starts the workers that have joined; called on all ranks."""
+        """Gives the workers that have joined the state of compression; called on all ranks."""
         self.track(model)
         self._compression.keep_only(model)
         self.share(0, receives=is_joining)
 
     def catch_up(self, root: int) -> None:
-        """Continues after a step that `root` has finished, and this rank has not.
+        """Takes the state of compression from `root`, and drops this rank's residuals.
 
-        The other ranks call `share`.
+        Call it after a step that `root` has finished and this rank has not. The ranks that have
+        finished the step call `share` instead.
         """
         norm = self._norm()
         if norm:

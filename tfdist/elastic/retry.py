@@ -72,15 +72,16 @@ class Job(Protocol):
 class Retrier:
     """Runs operations so that they survive the loss of a rank, and admits workers between them.
 
-    A rank can finish operation n only after all have started it. So when one is lost, either:
+    A rank can finish operation n only after all have started it. So when a rank is lost, there are
+    two cases:
 
-    - None of the others has committed n. They undo their part, and repeat it without that rank.
-    - Some have. These send the outcome of n to the rest, and all continue with n + 1.
+    - No remaining rank has finished n. All undo their part, and repeat n without the lost rank.
+    - Some ranks have finished n. They send its outcome to the rest, and all continue with n + 1.
 
     Attributes:
         num_committed: How many operations this rank has finished.
         reconfigure_s: The total time spent on reconfigurations.
-        is_aligned: Whether all ranks were in the same operation at the last one.
+        is_aligned: Whether all ranks were in the same operation at the last reconfiguration.
     """
 
     def __init__(self, control: ControlPlane, members: Membership, job: Job) -> None:
@@ -153,7 +154,11 @@ class Retrier:
         *,
         admits: bool = False,
     ) -> tuple[bool, object]:
-        """Returns whether other ranks had finished the operation, and if so its result."""
+        """Undoes an operation, and rebuilds the job with the ranks that remain or join.
+
+        Returns (True, result) if other ranks had already finished the operation and have sent its
+        result. Otherwise returns (False, None), and the caller must run the operation again.
+        """
         while True:
             start_s = time.monotonic()
             if reports is None:

@@ -49,14 +49,14 @@ class ScriptProgress(Recovery, abc.ABC):
 
     @abc.abstractmethod
     def join(self, model: keras.Model) -> None:
-        """Joins the running job, and receives its state of a model."""
+        """Joins the running job, and loads the job's variables into `model`."""
 
     def share(self, message: bytes) -> bytes:
         self._num_shared += 1
         return self._published.share(f"decision {self._num_shared}", message)
 
     def share_start(self) -> None:
-        """Publishes the initial seeds, or on a joining worker adopts them."""
+        """Publishes the job's initial random seeds; a joining worker adopts them first."""
         if self.is_joining:
             set_seed_state(self._published.ask("start"))
         self._published.publish("start", get_seed_state())
@@ -82,7 +82,8 @@ class ScriptProgress(Recovery, abc.ABC):
     ) -> None:
         """Publishes the position at which a `fit` has ended.
 
-        A joining worker that has skipped it resumes from there.
+        A joining worker that has skipped this `fit` instead fetches the job's position, and passes
+        it to `resume`.
         """
         name = f"end of fit {self._num_fits}"
         if not self.skips_fit:
@@ -99,7 +100,8 @@ class ScriptProgress(Recovery, abc.ABC):
     def on_fit_ready(self, arguments: dict[str, object]) -> None:
         """Publishes the number and seeds of this `fit`.
 
-        A joining worker adopts the seeds, or skips a finished `fit`.
+        A joining worker first adopts the job's seeds. If the job has already finished this `fit`,
+        the worker instead changes `arguments` so that no epoch runs.
         """
         self.share_fit_end()  # if an error has ended the previous one
         self._num_fits += 1

@@ -1,4 +1,7 @@
-"""Carries the vote on `stop_training` in an elastic job, which has no mailbox."""
+"""Carries the vote on `stop_training` in an elastic job.
+
+Other jobs send the vote through the mailbox of their backend, which an elastic job lacks.
+"""
 
 from collections.abc import Collection
 
@@ -8,7 +11,11 @@ from tfdist.comm.health.stop_vote import StopVote
 
 
 class MeshVoteChannel:
-    """The `VoteChannel` of one `fit`, on the membership connections, which waiting ranks read."""
+    """The `VoteChannel` of one `fit` in an elastic job.
+
+    Votes travel over the mesh, the connections by which ranks track the job's members. A rank reads
+    these connections even while it waits in a collective.
+    """
 
     def __init__(self, mesh: ElasticMesh, vote: StopVote, strategy_number: int, clock: int) -> None:
         self._mesh = mesh

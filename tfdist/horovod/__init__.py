@@ -1,7 +1,10 @@
-"""Horovod's API on tfdist's process group: write `tfdist.` before a script's import of Horovod.
+"""Horovod's API, implemented on tfdist's process group.
 
-Such a script describes one rank, so there is no strategy here, and Keras runs as in one process.
-`tensorflow/` and `keras/` only export names, as Horovod's packages do. A gradient goes through:
+To use it, put `tfdist.` before a script's import: `import tfdist.horovod.keras as hvd`.
+
+A Horovod script describes what one rank does, so there is no strategy here, and Keras runs as in
+one process. `tensorflow/` and `keras/` only export names, as Horovod's packages do. A gradient goes
+through:
 
 ```
 optimizer, tape   take the gradients of this rank

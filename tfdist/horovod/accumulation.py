@@ -12,7 +12,10 @@ from tfdist.horovod.job import current_job
 
 
 class Accumulator:
-    """The sums for one list of variables. They belong to this rank, and are not saved."""
+    """Sums the gradients of one list of variables over several batches.
+
+    Each rank has its own sums, and checkpoints do not include them.
+    """
 
     def __init__(
         self, gradients: Gradients, variables: Sequence[tf.Variable], passes: int, *, averages: bool
@@ -39,7 +42,11 @@ class Accumulator:
         update: Callable[[Gradients], object],
         skip: Callable[[], object],
     ) -> None:
-        """Adds one batch's gradients; calls `update` with the sums if it is due, else `skip`."""
+        """Adds one batch's gradients to the sums.
+
+        After every `passes` batches, it calls `update` with the sums, or their averages, and resets
+        them. After any other batch, it calls `skip`.
+        """
         present = {index for index, gradient in enumerate(gradients) if gradient is not None}
         if present != self._sums.keys():
             raise UnsupportedError(

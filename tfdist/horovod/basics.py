@@ -1,4 +1,4 @@
-"""Starting and ending, the numbers of a rank, and what is installed."""
+"""Horovod's `init` and `shutdown`, its rank and size functions, and its build queries."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def init(
 ) -> None:
     """Connects this process with the others that its launcher has started.
 
-    This is a collective: every rank must call it, before it creates a tensor. Pinning a GPU and
-    setting the numbers of threads may follow. Only the calling thread may run collectives. A
-    second call does nothing.
+    This is a collective: every rank must call it, before it creates a tensor. The script may still
+    choose its GPU and set TensorFlow's numbers of threads afterwards. Only the calling thread may
+    run collectives. A second call does nothing.
 
     Args:
         comm: None, or all ranks in their order: `MPI.COMM_WORLD`, or a list.
@@ -139,12 +139,18 @@ def local_size() -> int:
 
 
 def cross_rank() -> int:
-    """Returns this process's index among those that have its local rank."""
+    """Returns this process's index among the processes that have the same local rank.
+
+    If all hosts run equally many processes, that is the index of this host.
+    """
     return current_job().cross_rank
 
 
 def cross_size() -> int:
-    """Returns the number of processes that have this one's local rank."""
+    """Returns the number of processes that have the same local rank as this process.
+
+    If all hosts run equally many processes, that is the number of hosts.
+    """
     return current_job().cross_size
 
 
@@ -186,7 +192,7 @@ def mpi_enabled() -> bool:
 
 
 def mpi_threads_supported() -> bool:
-    """Returns whether the script may use mpi4py too, as it may in any job over MPI."""
+    """Returns whether the script may call mpi4py itself: True if the job runs over MPI."""
     return mpi_enabled()
 
 

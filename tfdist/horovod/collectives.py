@@ -103,7 +103,7 @@ def reduce_together(
     postscale_factor: float = 1.0,
     name: str | None = None,
 ) -> list[Gradient]:
-    """Is `grouped_allreduce` for results that the script does not get."""
+    """Does what `grouped_allreduce` does, without marking the results as reduced by the script."""
     results = list(tensors)
     dense = {}
     for index, tensor in enumerate(results):
@@ -152,7 +152,7 @@ def broadcast(
     ignore_name_scope: bool = False,
     process_set: object = global_process_set,
 ) -> tf.Tensor:
-    """Returns the tensor of one rank. All ranks pass one of its shape and dtype."""
+    """Returns the tensor of `root_rank`. All ranks must pass the same shape and dtype."""
     check_process_set(process_set)
     return primitives.broadcast(tf.convert_to_tensor(tensor), int(root_rank), name)
 
@@ -164,7 +164,7 @@ def broadcast_(
     name: str | None = None,
     process_set: object = global_process_set,
 ) -> list[tf.Tensor]:
-    """Gives variables the values that they have on one rank, and returns these."""
+    """Assigns to variables the values that they have on `root_rank`, and returns those values."""
     check_process_set(process_set)
     return primitives.broadcast_each(
         list(map(unwrap, variables)),
@@ -184,8 +184,8 @@ def broadcast_variables(
     """Gives the variables of a model or an optimizer the values that they have on one rank.
 
     Keras 3 lists the seeds of dropout among a model's variables. They are left out, so that each
-    rank keeps drawing its own numbers, as on Keras 2. So are the tables of Keras 2's lookup layers.
-    In a `tf.function`, it returns an operation to wait for.
+    rank keeps drawing its own numbers, as on Keras 2. The tables of Keras 2's lookup layers are
+    left out too. In a `tf.function`, it returns an operation to wait for.
     """
     shared = [
         variable
@@ -199,7 +199,8 @@ def broadcast_variables(
 def join() -> tf.Tensor:
     """Waits for all ranks, and returns the highest rank.
 
-    Unlike in Horovod, the others cannot go on training meanwhile: they raise `RankMismatchError`.
+    Unlike in Horovod, other ranks cannot go on training meanwhile. If one runs another collective
+    instead of `join`, the ranks raise `RankMismatchError`.
     """
     size = current_job().size
     if size > 1:

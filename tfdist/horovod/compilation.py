@@ -1,7 +1,8 @@
 """Lets a `tf.function` with `jit_compile=True` hold collectives, as Keras 3's step does on GPUs.
 
-XLA cannot compile a collective. So such a function is traced before its first call, and if it has
-one, it is called through `run_compiled`, which cuts that same trace into compiled segments.
+XLA cannot compile a collective. So such a function is traced before its first call, and the trace
+is searched for collectives. If there are any, the function is called through `run_compiled`, which
+compiles the segments between them separately.
 """
 
 import contextvars
@@ -93,7 +94,7 @@ def _trace_first(function: Function, args: tuple[object, ...], kwargs: dict[str,
 
 
 def _in_segments(function: Function) -> Function:
-    """Returns a function with the same signature, which compiles the other's traces in parts."""
+    """Returns a `tf.function` that runs `function`, compiled in segments between collectives."""
     traced: Callable[..., object] = weakref.proxy(function)  # it owns the result
 
     def call(*args: object, **kwargs: object) -> object:

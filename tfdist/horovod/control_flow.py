@@ -38,7 +38,8 @@ def patch_symbolic_gradients(patch: Patch) -> None:
 def _capture_through_outer_graph(graph: FuncGraph) -> None:
     """Lets the gradient of a loop or a branch use variables, as collectives do.
 
-    By itself, it can capture only the tensors of other graphs.
+    Such a gradient's graph can capture only symbolic tensors. So an eager variable is first
+    captured by the outer graph.
     """
     original = graph.capture
 

@@ -36,7 +36,7 @@ class ScalarGatherError(_FailedPreconditionError, InvalidArgumentError):
 
 
 class NotInitializedError(_FailedPreconditionError, UsageError, ValueError):
-    """Scripts catch Horovod's `ValueError` to find out whether `init` was called."""
+    """`init` was not called. Scripts test for that by catching `ValueError`, as in Horovod."""
 
 
 class NotSupportedError(UnsupportedError, NotImplementedError):
@@ -44,8 +44,11 @@ class NotSupportedError(UnsupportedError, NotImplementedError):
 
 
 class RefusedNameError(NotSupportedError, AttributeError):
-    """Lets a script test for a feature with `hasattr`."""
+    """A name of Horovod's API is not supported.
+
+    This is an `AttributeError`, so that a script can test for the name with `hasattr`.
+    """
 
 
 class RefusedImportError(UnsupportedError, ImportError):
-    """Lets a script test for a feature by importing it."""
+    """A module of Horovod is not supported. A script can catch this as an `ImportError`."""

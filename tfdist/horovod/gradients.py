@@ -27,7 +27,7 @@ Gradients = Sequence[Gradient | None]
 
 
 class _VariableInfo(Record):
-    """A variable whose gradient an optimizer or a tape may have reduced."""
+    """What tfdist attaches to a variable: how its gradient has been reduced."""
 
     has_been_reduced = Field[bool](False)
     is_local_in_tape = Field[bool](False)
@@ -131,7 +131,10 @@ class GradientReducer:
     def _reduce_shared(
         self, gradients: Gradients, sources: Sequence[tf.Variable], local: LocalVariables
     ) -> Gradients:
-        """Leaves local variables out of the all-reduce, where ranks may differ in their number."""
+        """All-reduces the gradients of shared variables; those of `local` variables are not sent.
+
+        Ranks may have different numbers of local variables.
+        """
         shared = [index for index, source in enumerate(sources) if source not in local]
         own = {
             index: gradient
@@ -180,7 +183,11 @@ class GradientReducer:
         return [by_index.get(index) for index in range(len(gradients))]
 
     def _can_use_buckets(self, gradients: list[Gradient], sources: Sequence[tf.Variable]) -> bool:
-        """Buckets only add, need shapes that all ranks know, and have no gradient themselves."""
+        """Returns whether gradients can be fused into buckets for their all-reduce.
+
+        Buckets support only sums and averages, with no compression or fp16. They need variables
+        with static shapes, and no tape can differentiate through them.
+        """
         tensors = tf.nest.flatten(gradients, expand_composites=True)
         return (
             resolve_op(self.op) in (Average, Sum)
@@ -216,7 +223,9 @@ class GradientReducer:
 
 
 def _with_overflow_of(own: list[Gradient], shared: Gradients) -> list[Gradient | None]:
-    """Makes a shared gradient NaN if a local one is not finite.
+    """Returns `shared`, with its first gradient set to NaN if a gradient in `own` is not finite.
+
+    `own` holds the gradients of this rank's local variables, which are not reduced.
 
     Loss scaling then skips the step on all ranks. Otherwise their shared weights would diverge.
     """

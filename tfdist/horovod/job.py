@@ -43,9 +43,10 @@ _ADVICE = (
 class Job:
     """The ranks of a Horovod script. Creating it is a collective: every rank must do so.
 
-    A script pins its GPU and sets its threads after `init`, which TensorFlow allows only until it
-    starts. So this connects the hosts at once, and the devices in the first collective on tensors.
-    One rank may trace that collective alone: the others connect in their next barrier.
+    A script chooses its GPU and sets its threads after `init`, but TensorFlow allows that only
+    before it starts. So creating the job connects only the hosts, and the devices are connected in
+    the first collective on tensors. If one rank traces that collective alone, the other ranks
+    connect their devices in their next barrier.
 
     Attributes:
         mismatch: The error that a barrier has raised, of which a graph passes on only the text.
@@ -130,7 +131,10 @@ class Job:
 
     @functools.cached_property
     def executor(self) -> Executor:
-        """Sends tensors. The first read waits until the other ranks are in a barrier."""
+        """The executor that sends tensors between ranks.
+
+        The first access waits until the other ranks are in a barrier.
+        """
         return self._request_executor("none")
 
     @functools.cached_property
@@ -140,7 +144,7 @@ class Job:
 
     @functools.cached_property
     def fp16_group(self) -> ProcessGroup:
-        """The same with compression. The first read waits for the other ranks too."""
+        """Like `group`, but with fp16 compression. The first access waits for the other ranks."""
         return self._group_of(self._request_executor("fp16"))
 
     def _request_executor(self, compression: str) -> Executor:
@@ -188,12 +192,15 @@ class Job:
 
 @functools.cache
 def connect() -> Job:
-    """Returns the job. It outlasts `shutdown`, since MPI and TensorFlow start only once."""
+    """Returns the job, and creates it on the first call.
+
+    The job is kept after `shutdown`, since MPI and TensorFlow can start only once.
+    """
     return Job()
 
 
 def current_job() -> Job:
-    """Returns the job between `init` and `shutdown`."""
+    """Returns the job; raises `NotInitializedError` before `init` and after `shutdown`."""
     if not api_in_use.is_horovod:
         raise NotInitializedError("Call `hvd.init()` first.", is_initialized=False)
     return connect()

@@ -1,10 +1,12 @@
 """Makes a Keras optimizer reduce its gradients over all ranks.
 
-The optimizer gets a subclass, so that a copy from its class or config reduces too. Keras saves that
-under the original's name, so a saved model loads without tfdist.
+The optimizer's class is replaced by a subclass, so that a copy made from its class or config also
+reduces. Keras saves the subclass under the original class's name, so a saved model loads without
+tfdist.
 
-The all-reduce runs in the outermost optimizer, even if `compile` adds that one: loss scaling must
-see the same gradients on all ranks, or only some would skip a step.
+The all-reduce runs in the outermost optimizer, even if that is a `LossScaleOptimizer` that
+`compile` has added. Loss scaling must see the same gradients on all ranks, or only some would skip
+a step.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ _Pairs = Sequence[tuple[tf.Tensor, tf.Variable]]
 
 
 class _ClassInfo(Record):
-    """The class of an optimizer."""
+    """What tfdist attaches to an optimizer's class: whether the class reduces gradients."""
 
     is_distributed = Field[bool](False)
 
@@ -182,7 +184,10 @@ def _distributed_class(base: type[keras.optimizers.Optimizer], settings: _Settin
 
 
 def _register_local_var(self: keras.optimizers.Optimizer, var: tf.Variable) -> None:
-    """Keeps a variable's gradient on this rank; `scale_local_gradients` divides it by `size`."""
+    """Leaves a variable's gradient out of the all-reduce.
+
+    With `scale_local_gradients`, the gradient is still divided by the number of ranks.
+    """
     cast(_Distribution, InterceptionInfo(self).interceptor).local.add(var)
 
 
@@ -233,7 +238,11 @@ def _reduce_and_apply(update: Update) -> object:
 
 
 def _with_reduced_results(original: Callable[..., _Pairs]) -> Callable[..., object]:
-    """On Keras 2, a script may clip what `compute_gradients` returns, and expects it reduced."""
+    """Wraps Keras 2's `compute_gradients`, so that it returns reduced gradients.
+
+    A script may clip these gradients before it applies them, and expects them to be reduced
+    already.
+    """
 
     def compute_gradients(
         self: keras.optimizers.Optimizer, *args: object, **kwargs: object

@@ -65,12 +65,12 @@ class FP16Compressor:
 
     @staticmethod
     def compress(tensor: tf.Tensor) -> tuple[tf.Tensor, object]:
-        """Returns the tensor as it is sent, and its own dtype."""
+        """Returns the tensor to send, and its original dtype for `decompress`."""
         return tf.cast(tensor, tf.float16) if tensor.dtype.is_floating else tensor, tensor.dtype
 
     @staticmethod
     def decompress(tensor: tf.Tensor, dtype: object, /) -> tf.Tensor:
-        """Returns the tensor in its own dtype."""
+        """Casts a tensor back to its original dtype."""
         return tf.cast(tensor, dtype)
 
 

@@ -1,4 +1,4 @@
-"""The barrier before each collective, which makes ranks raise where they would hang."""
+"""The barrier before each collective: ranks that disagree raise an error instead of hanging."""
 
 import zlib
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ _MAX_DESCRIBED = 120  # characters
 
 
 def shape_of(tensor: tf.Tensor, first_axis: int = 0) -> Shape:
-    """Returns a shape from some axis on; as a tensor only if it is unknown while tracing."""
+    """Returns a tensor's shape from `first_axis` on: a list if it is static, else a tensor."""
     static = tensor.shape[first_axis:]
     return static.as_list() if static.is_fully_defined() else tf.shape(tensor)[first_axis:]
 

@@ -77,7 +77,10 @@ def all_reduce(
 
 
 def _may_need_gradient() -> bool:
-    """A custom gradient costs more than a small eager collective does."""
+    """Returns whether a gradient may be taken: in a graph, or while a tape is recording.
+
+    Otherwise callers skip `tf.custom_gradient`, which costs more than a small eager collective.
+    """
     return not tf.executing_eagerly() or record.could_possibly_record()
 
 
@@ -117,7 +120,11 @@ def _reduce(bucket: tf.Tensor, op: ReduceOp, postscale: float) -> tf.Tensor:
 
 
 def all_gather(tensor: tf.Tensor, name: str | None = None) -> tf.Tensor:
-    """Concatenates along axis 0. A rank's gradient is its rows of the ranks' average gradient."""
+    """Concatenates the tensors of all ranks along axis 0.
+
+    In the backward pass, the gradients of all ranks are averaged, and each rank takes the rows that
+    it has contributed.
+    """
     job = current_job()
     if tensor.shape.rank == 0:
         raise ScalarGatherError(
@@ -158,7 +165,11 @@ def _gather_rows(value: tf.Tensor) -> tf.Tensor:
 
 
 def broadcast(tensor: tf.Tensor, root: int, name: str | None = None) -> tf.Tensor:
-    """Copies the root's tensor. Its gradient is the ranks' average there, and zero elsewhere."""
+    """Returns the tensor of rank `root` on every rank.
+
+    In the backward pass, the root gets the average of all ranks' gradients, and the other ranks get
+    zeros.
+    """
 
     @tf.custom_gradient
     def copy(value: tf.Tensor) -> tuple[tf.Tensor, Callable[[tf.Tensor], tf.Tensor]]:
@@ -173,7 +184,7 @@ def broadcast(tensor: tf.Tensor, root: int, name: str | None = None) -> tf.Tenso
 
 
 def _is_root(root: int) -> tf.Tensor:
-    """Returns a flag that constant folding cannot see."""
+    """Returns whether this rank is the root, as a tensor that TensorFlow cannot fold away."""
     is_root = current_job().rank == root
     if current_job().size == 1:
         return tf.constant(is_root)
@@ -189,7 +200,7 @@ def broadcast_each(
 ) -> list[tf.Tensor]:
     """Broadcasts through host memory, and returns `store(value, received)` for each value.
 
-    They go one by one, so that a model is never in memory twice.
+    The values are sent one by one, so that a model is never in memory twice.
     """
     job = current_job()
     check_root(root)

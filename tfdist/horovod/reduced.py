@@ -1,4 +1,4 @@
-"""Recognizes the gradients that a script has received reduced, so that they count only once."""
+"""Recognizes gradients that are already all-reduced, so that they are not reduced twice."""
 
 from typing import TypeAlias
 
@@ -11,7 +11,7 @@ Signature: TypeAlias = tuple[str, tuple[int | None, ...] | None]
 
 
 class _ReducedInfo(Record):
-    """A gradient that a script has received reduced, or the variable of one."""
+    """What tfdist attaches to an all-reduced gradient that a script holds, or to its variable."""
 
     is_reduced = Field[bool](False)
 
@@ -27,7 +27,10 @@ def is_reduced(value: Gradient | tf.Variable) -> bool:
 
 
 def signature_of(gradient: Gradient) -> Signature:
-    """Returns what a gradient keeps when a script clips or scales it."""
+    """Returns a gradient's kind (tensor or slices) and, for a tensor, its shape.
+
+    Both stay the same when a script clips or scales the gradient.
+    """
     if isinstance(gradient, tf.IndexedSlices):
         return "slices", None
     shape = tf.convert_to_tensor(gradient).shape
@@ -35,5 +38,8 @@ def signature_of(gradient: Gradient) -> Signature:
 
 
 def _marked_part(value: Gradient | tf.Variable) -> tf.Tensor | tf.Variable:
-    """Clipping makes new slices with the same indices."""
+    """Returns the object that carries the mark: the indices of slices, else the value itself.
+
+    Clipping creates new slices, but keeps the same indices tensor.
+    """
     return value.indices if isinstance(value, tf.IndexedSlices) else value

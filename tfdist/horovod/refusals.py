@@ -61,7 +61,7 @@ class RefusingFinder:
     def find_spec(
         fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> None:
-        """Raises for a refused name, and finds nothing."""
+        """Raises for a name of Horovod that tfdist refuses; returns None for any other name."""
         name = fullname.rpartition(".")[2]
         if fullname.startswith("tfdist.horovod.") and name in _INSTEAD:
             raise RefusedImportError(_message(name), name=name)

@@ -1,9 +1,10 @@
 """Makes Keras 3 apply the gradient of an embedding as Keras 2, and so Horovod, does.
 
-Keras 2 clips the slices, and then sums those with equal indices. Keras 3 never sums them, so Adam
-would square each by itself. The all-reduce cannot sum them either: a script or an optimizer that
-clips afterwards would see another norm. So every optimizer of a Horovod script does it, also the
-plain one that follows a `DistributedGradientTape`.
+Such a gradient is a `tf.IndexedSlices`. Keras 2 clips the slices, and then sums those with equal
+indices. Keras 3 never sums them, so Adam would square each by itself. The all-reduce cannot sum
+them either: a script or an optimizer that clips afterwards would see another norm. So every
+optimizer of a Horovod script sums them itself, including a plain optimizer that is used with a
+`DistributedGradientTape`.
 """
 
 from __future__ import annotations

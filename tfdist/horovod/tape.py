@@ -62,7 +62,10 @@ class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
         return self
 
     def register_local_source(self, source: tf.Variable) -> None:
-        """Keeps a source's gradient on this rank; `scale_local_gradients` divides it by `size`."""
+        """Leaves a source's gradient out of the all-reduce.
+
+        With `scale_local_gradients`, the gradient is still divided by the number of ranks.
+        """
         self._self_local.add(source)
 
     @tf.autograph.experimental.do_not_convert
@@ -89,7 +92,10 @@ class DistributedGradientTape(wrapt.ObjectProxy):  # type: ignore[type-arg]
         output_gradients: object = None,
         use_generic_names: bool = False,
     ) -> tuple[_Pairs, _Pairs]:
-        """Returns the pairs of a source and its `gradient`: the local ones, and the others."""
+        """Returns two lists of (source, gradient) pairs: for local sources, and for the rest.
+
+        A source is local if it was passed to `register_local_source`.
+        """
         gradients = tf.nest.flatten(self.gradient(target, sources, output_gradients))
         pairs = list(zip(sources, gradients, strict=True))
         local = [pair for pair in pairs if pair[0] in self._self_local]

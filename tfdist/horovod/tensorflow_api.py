@@ -1,4 +1,4 @@
-"""The functions of `horovod.tensorflow` that differ from others only in their signatures."""
+"""Functions of `horovod.tensorflow` that only change another function's signature."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Keeps collectives on one thread, since ranks match them by their order.
 
-The threads of a process, and those of its input pipeline, take turns differently on each rank.
+Threads are scheduled differently on each rank. So collectives from several threads, such as those
+of an input pipeline, would run in different orders.
 """
 
 import contextvars
@@ -20,7 +21,7 @@ _is_in_dataset = contextvars.ContextVar("tfdist_traces_dataset_function", defaul
 
 
 class _GraphInfo(Record):
-    """The graph of a function, a loop or a branch."""
+    """What tfdist attaches to a graph: whether it contains a collective."""
 
     communicates = Field[bool](False)
 
@@ -32,7 +33,7 @@ def claim_thread() -> None:
 
 
 def check_thread(call: str) -> None:
-    """Refuses a collective that another thread would run."""
+    """Raises if `call` is made in a dataset, or on another thread than the one of `hvd.init`."""
     if _is_in_dataset.get() or threading.current_thread() is not _owner:
         raise UsageError(
             "Only the thread that called `hvd.init` may run collectives, so none can be in a "
@@ -92,6 +93,9 @@ def patch_thread_checks(patch: Patch) -> None:
 
 
 def _is_loop(transformation: str) -> bool:
-    """AutoGraph turns `for batch in dataset` into these, and their caller waits for them."""
+    """Returns whether a transformation may be what AutoGraph makes of `for batch in dataset`.
+
+    Such a loop may run collectives, since the calling thread waits until it ends.
+    """
     is_scan = transformation == "Dataset.scan()"
     return transformation == "reduce()" or (is_scan and not tf.executing_eagerly())

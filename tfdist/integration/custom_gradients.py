@@ -16,7 +16,7 @@ _Gradient: TypeAlias = Callable[..., object]
 
 
 class _GraphInfo(Record):
-    """The gradient functions of a graph and of those nested in it."""
+    """What tfdist attaches to a graph: the gradient functions of it and of its nested graphs."""
 
     custom_gradients = Field[list[_Gradient]](factory=list)
 

@@ -109,7 +109,11 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
     @property
     def size_for_script(self) -> int:
-        """The number of ranks; on a worker that has yet to join, what the job's script saw here."""
+        """The number of ranks that the script should see.
+
+        On a worker that has yet to join, and outside of Keras methods and steps, that is the number
+        that the running job had at the same point of the script.
+        """
         if self.group.is_joining and current_call() is None and self.runner.context.step is None:
             return self.runner.recovery.earlier_size or self._world.size
         return self._world.size
@@ -252,9 +256,10 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         return self.runner.run(step, (args, kwargs), None, replicas, jit, is_global=True)[0]
 
     def _traced_step(self, fn: def_function.Function) -> Callable[..., Any]:
-        """Wraps a user's `tf.function` together with the phases around the replicas.
+        """Returns a copy of a user's `tf.function` that runs as one whole distributed step.
 
-        They must be in one function, since TensorFlow traces it only once.
+        The copy includes what the runner does before and after the replicas. That must be part of
+        the same function, since TensorFlow traces the function only once.
         """
         if fn not in self._traced_steps:
             function = fn.python_function

@@ -1,4 +1,7 @@
-"""Installs the patches of Keras that our strategies need; under others they change nothing."""
+"""Installs the patches of Keras that our strategies need.
+
+Under any other strategy, the patches change nothing.
+"""
 
 from tfdist._compat.keras_version import KERAS_3
 from tfdist._compat.older_keras import patch_older_keras

@@ -22,7 +22,10 @@ from tfdist.errors import UsageError
     },
 )
 def patch_late_settings(patch: Patch) -> None:
-    """Turns that `RuntimeError` into a `UsageError`, which is one too."""
+    """Makes a setting that comes too late raise a `UsageError` that names the cause.
+
+    `UsageError` is a `RuntimeError`, like the error of TensorFlow that it replaces.
+    """
     (names,) = patch.targets.values()
     for name in names:
         original = getattr(Context, name)

@@ -30,7 +30,10 @@ class RankZeroWrapper(Protocol):
 
 
 def register_group(group: ProcessGroup) -> None:
-    """Records a new strategy's group; a single-process one does not replace the job's."""
+    """Records a new strategy's process group, for `is_rank_zero`.
+
+    The group of a single-process strategy does not replace an earlier group.
+    """
     if is_child_of_rank(os.environ):
         return  # it acts for its parent, whose rank the launcher says
     if not _groups or group.global_world.has_peers:
@@ -38,7 +41,10 @@ def register_group(group: ProcessGroup) -> None:
 
 
 def is_rank_zero() -> bool:
-    """Returns whether this process is rank 0 now; before the first strategy, the launcher says."""
+    """Returns whether this process is rank 0 now.
+
+    Before the first strategy is created, the rank is read from the launcher's variables.
+    """
     if _groups:
         return _groups[0].global_world.rank == 0
     launch = read_launch(os.environ)

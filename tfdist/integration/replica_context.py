@@ -28,7 +28,8 @@ class ReplicaContext(mirrored_run._MirroredReplicaContext):
     its update as redundant, and later removes that op: reads and updates race (TensorFlow 2.21 and
     2.22; tests/integration/test_order_of_updates.py). Here each result has its own op.
 
-    An eager step that has the whole batch gets the answers of one process.
+    In an eager step that has the whole batch, this context behaves as if there were only one
+    replica.
     """
 
     @property

@@ -187,7 +187,7 @@ def _warn_of_skipping() -> None:
 
 
 def _move(source: str, target: str) -> None:
-    """Moves a file or folder; a folder that exists gets the other one's entries."""
+    """Moves a file or folder; merges the entries if the target folder already exists."""
     try:
         if not (os.path.isdir(source) and os.path.islink(target)):
             os.replace(source, target)

@@ -52,9 +52,10 @@ def prepare_tensorflow(processes: int) -> None:
 
 
 def _share_cores(processes: int) -> None:
-    """Keeps each rank on CPUs from splitting its operations over all cores of the host.
+    """Limits the threads of one operation to this rank's share of the host's cores.
 
-    The inter-op threads stay: with only one, a Python function that calls TensorFlow may deadlock.
+    Nothing changes if the rank has GPUs, or the user has set that number. The number of inter-op
+    threads is never reduced: with only one, a Python function that calls TensorFlow may deadlock.
     """
     threading = tf.config.threading
     # The public getters list the GPUs, after which a script could not set CUDA_VISIBLE_DEVICES.
@@ -145,7 +146,8 @@ def adopt_seeds(
 def patch_onednn_ops(patch: Patch) -> None:
     """Keeps empty batches away from oneDNN's convolutions and max pooling.
 
-    No dummy sample does that in custom training loops, or after a layer has filtered the batch.
+    An empty shard is usually replaced by a dummy sample. But that does not happen in custom
+    training loops, or if a layer filters the batch.
     """
     if not IsMklEnabled():
         return
@@ -154,7 +156,10 @@ def patch_onednn_ops(patch: Patch) -> None:
 
 
 def _may_be_empty(tensor: tf.Tensor) -> bool:
-    """Returns whether a batch may be empty, and so needs padding, which prevents fusion."""
+    """Returns whether a batch may be empty, and so needs padding.
+
+    Padding is avoided where possible, since it keeps TensorFlow from fusing operations.
+    """
     context = step_context()
     is_filled = context.shard is not None and context.shard.is_filled
     if is_filled and context.step is not None and not has_user_code(context.step.model):

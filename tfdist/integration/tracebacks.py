@@ -1,4 +1,4 @@
-"""Hides tfdist's frames from errors, under the switch with which Keras hides its own."""
+"""Hides tfdist's frames in tracebacks, unless Keras's traceback filtering is turned off."""
 
 import functools
 import re

@@ -18,8 +18,8 @@ from tfdist.xla.scopes import is_compiled_for_gpus
 class _Replicated:
     """Adds what an ordinary variable has, and TensorFlow's distributed variables lack.
 
-    Our attributes have class defaults: TensorFlow looks up a missing one in a copy, which takes 0.1
-    ms.
+    The `tfdist_` attributes have class defaults. TensorFlow would look up a missing attribute in a
+    replica's copy of the variable, which takes 0.1 ms.
     """
 
     tfdist_placement: Placement = REPLICATED
@@ -51,7 +51,10 @@ class _Replicated:
         return values.DistributedVariable.handle.fget(self)
 
     def refresh_primary(self) -> None:
-        """Makes the primary copy hold the variable's value, as that of a mirrored one does."""
+        """Updates `primary_copy` to the variable's value.
+
+        This does nothing for a mirrored variable, whose copies all hold that value.
+        """
 
     def mirror_primary(self: tf.Variable) -> None:
         """Updates this rank's other copies after the primary one was written."""
@@ -94,7 +97,10 @@ class OnReadVariable(_Replicated, values.SyncOnReadVariable):
             super().mirror_primary()
 
     def _use_primary(self) -> tf.Variable:
-        """Returns the primary copy, and has it refreshed and mirrored around the XLA function."""
+        """Returns the primary copy, for use in an XLA function.
+
+        The copy is refreshed before that function runs, and mirrored to the other copies after.
+        """
         mirror([self])
         return self.primary_copy
 
@@ -204,8 +210,6 @@ class _OnReadSaveable(values._SyncOnReadSaveable):
 
 class MirroredVariable(_Replicated, values.MirroredVariable):
     """A mirrored variable; what replicas write to their own copies is averaged after the step."""
-
-    """Whether all replicas write the same value, so that none needs that of the first."""
 
     def _get(self) -> tf.Variable:
         placement = self.tfdist_placement

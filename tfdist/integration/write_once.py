@@ -135,7 +135,10 @@ def _value_of(variable: tf.Variable) -> tf.Tensor | np.ndarray:
 
 
 def _may_skip(strategy: tf.distribute.Strategy, variables: Sequence[tf.Variable]) -> bool:
-    """Returns whether other ranks may save too, and can do so without this one's call."""
+    """Returns whether this rank may leave a save to another rank.
+
+    It may if there are other ranks, and they can save without this rank's help.
+    """
     if not is_ours(strategy) or threading.current_thread() is not threading.main_thread():
         return False
     world = strategy.extended.group.global_world
@@ -147,7 +150,10 @@ def _may_skip(strategy: tf.distribute.Strategy, variables: Sequence[tf.Variable]
 def _write_together(
     coordinator: Coordinator, world: World, target: str, receipt: _Receipt, write: Write
 ) -> bool:
-    """Has the first rank with each target write; returns False unless all ranks are saving."""
+    """Lets the first of the ranks that save to `target` write, while the other ranks wait.
+
+    Returns False without writing unless all ranks are saving.
+    """
     own = f"{secrets.token_hex(8)} {target}"
     announcements = coordinator.announce(own)
     while any(other.startswith(_URL) for other in announcements):  # they have yet to get here
@@ -183,10 +189,10 @@ def _write_together(
 
 
 class _Receipt:
-    """What was last written to a path, and which ranks that has served.
+    """A small file that records what was last written to a path, and for which ranks.
 
-    It is only an optimization: if its file cannot be used, it accepts nothing. With several hosts
-    that file lies beside the path, since only ranks that share the disk may see it.
+    A receipt is only an optimization: if its file cannot be used, every rank writes. With several
+    hosts, the file lies beside the saved path, so that only ranks which share that disk see it.
     """
 
     def __init__(self, path: str, world: World) -> None:
@@ -200,7 +206,10 @@ class _Receipt:
 
     @contextlib.contextmanager
     def opened(self, *, locks: bool) -> Iterator[None]:
-        """Opens the file for the other methods; with `locks`, after other such ranks closed it."""
+        """Opens the receipt's file for `accept` and `issue`.
+
+        With `locks`, it first waits until no other rank holds the file's lock.
+        """
         with contextlib.ExitStack() as stack:
             self._file = None
             with contextlib.suppress(OSError):
@@ -218,9 +227,11 @@ class _Receipt:
             yield
 
     def accept(self, contents: Callable[[], str], *, records: bool = True) -> bool:
-        """Returns whether the files are unmodified, have these contents, and are new to this rank.
+        """Returns whether this rank can skip its write, since another rank has done it.
 
-        A rank that saves again writes again, since `contents` does not cover a tokenizer's assets.
+        That requires the written files to be unmodified and to have these `contents`. Also, this
+        rank must not have used the receipt before. A rank that saves twice writes again, since
+        `contents` does not cover everything, such as a tokenizer's assets.
         """
         if self._file is None:
             return False

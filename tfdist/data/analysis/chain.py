@@ -182,7 +182,10 @@ def is_repeatable(dataset: tf.data.Dataset) -> bool:
 
 
 def _may_vary(dataset: tf.data.Dataset) -> bool:
-    """Returns whether a transformation may vary between passes, even with pure functions."""
+    """Returns whether a transformation's output may differ between passes.
+
+    Side effects of its functions are not considered here; `has_state` covers those.
+    """
     original = original_of(dataset)
     if hasattr(original, "_seed2"):
         return getattr(original, "_reshuffle_each_iteration", True) is not False
@@ -254,9 +257,9 @@ def read_chain(
 ) -> Node:
     """Returns the pipeline as a tree of nodes.
 
-    `is_batched` says whether the elements of `dataset` are batches. Without `may_draw`, any random
-    number keeps a `map` from being sharded. With `may_draw`, only reproducible random numbers do,
-    since sharding would change them.
+    `is_batched` says whether the elements of `dataset` are batches. Without `may_draw`, a `map`
+    that draws random numbers is never sharded. With `may_draw`, such a `map` may be sharded unless
+    its numbers are reproducible, since sharding would change them.
     """
     kind = kind_of(dataset)
     inputs = dataset._inputs()
@@ -344,7 +347,7 @@ def _held_bytes(dataset: tf.data.Dataset) -> int:
 
 
 def why_not_for_shards(dataset: tf.data.Dataset, *, may_draw: bool) -> Reason | None:
-    """Returns why the function of a `map` of batches cannot be applied to shards."""
+    """Returns why the function of a `map` of batches cannot run on shards; None if it can."""
     reason = _why_impure(dataset, may_draw=may_draw)
     if reason:
         return reason
@@ -376,7 +379,10 @@ def _computation(dataset: tf.data.Dataset) -> list[object]:
 
 
 def _before_batch(batches: tf.data.Dataset) -> list[tf.data.Dataset]:
-    """Returns the input of a `batch` whose samples `unbatch` would restore exactly; else []."""
+    """Returns the input of the `batch` that made `batches`, as a list of one dataset.
+
+    The list is empty unless `unbatch` would restore exactly the samples of that input.
+    """
     while kind_of(batches) in ("prefetch", "options", "restructured"):
         if kind_of(batches) == "restructured":
             # TensorFlow inserts a map of its own, which encodes sparse tensors as dense ones.

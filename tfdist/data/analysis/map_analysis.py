@@ -110,7 +110,8 @@ def impurities(graph: tf.Graph, *, may_draw: bool = False) -> Iterator[Impurity]
 def why_not_per_sample(graph: tf.Graph, *, may_draw: bool = False) -> str:
     """Returns why a function from `trace` cannot be applied to a shard; "" if it can.
 
-    It can if its result for a shard equals that shard of its result for the whole batch.
+    The function can be applied to a shard if sharding its input gives the same result as sharding
+    its output.
 
     The analysis is conservative: the effect of every op must be known for certain. Values may still
     differ in the last bit, since TensorFlow computes some ops (`exp`, `matmul`) differently for

@@ -29,9 +29,9 @@ def graph_of(dataset: tf.data.Dataset) -> graph_pb2.GraphDef:
 def resource_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
     """Returns the resource handle of a `shuffle` or an in-memory `cache`.
 
-    The kernel creates the resource, and reveals its name only in the dataset's serialized graph. So
-    the result is None if the dataset cannot be serialized, and outside of eager mode. The handle is
-    valid while the dataset lives.
+    TensorFlow's kernel creates the resource, whose name appears only in the dataset's serialized
+    graph. So the result is None if the dataset cannot be serialized, and outside of eager mode. The
+    handle is valid while the dataset lives.
     """
     original = original_of(dataset)
     if not tf.executing_eagerly():

@@ -4,8 +4,9 @@ Rank 0 writes the file that the script has named. The other ranks add a suffix, 
 `file.rank1of4`, unless the script states with `tfdist.data.cache` that each rank has its own path.
 
 The writer's claim on a file (see `cache_claims`) stays after the file is complete. The file may
-hold only that rank's part of the data, or be complete only because that rank is ahead. So other
-ranks and other jobs read a claimed file only where all are known to have the same dataset.
+hold only the writer's part of the data, or be complete only because the writer is ahead of the
+other ranks. So other ranks and other jobs read a claimed file only if all ranks are known to have
+the same dataset.
 
 A cache that is created after the strategy gets its file at once, so every reader finds it. If an
 existing cache must change its file, it is marked here, and `rewrites` rebuilds its pipeline.
@@ -37,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 def use_rank_files(group: ProcessGroup) -> None:
-    """Makes file caches write a file for each rank from now on, if the job has several."""
+    """Gives each rank its own file in later `cache(file)` calls, if the job has several ranks."""
     if group.global_world.has_peers:
         _groups[:] = [group]
     patch_cache()
@@ -154,10 +155,10 @@ def avoid_shared_write(cache: tf.data.Dataset) -> None:
 
 
 def should_share(cache: tf.data.Dataset) -> bool:
-    """Returns whether a cache should use the file that the script has named, not this rank's.
+    """Returns whether a cache should use the file that the script named, without a rank suffix.
 
-    It should while ranks take turns, as in `chief_first`: the first rank then fills the file for
-    the others.
+    That is the case while ranks run one after another, as in `chief_first`, unless the cache's
+    current file is already complete. The first rank then fills the named file for all ranks.
     """
     return _takes_turns.get() and not _is_complete(current_file(cache))
 

@@ -1,1 +1,1 @@
-"""What ranks compare of their input, and how a difference is explained."""
+"""Checks that all ranks read the same input, and explains any difference."""

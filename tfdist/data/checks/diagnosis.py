@@ -107,8 +107,9 @@ _NOT_THE_REASON = ("Graph execution error", "Detected at", "<stack", " ", "\t")
 def explain_difference(fingerprints: Sequence[int], facts: Sequence[str]) -> str:
     """Says which ranks have read different data, and how to fix it.
 
-    Both arguments have one item for each rank. `fingerprints` covers all that the rank has read,
-    and is 0 if it has read nothing. `facts` is the `facts_of` its dataset, as JSON.
+    Both arguments have one item for each rank. A rank's fingerprint covers all that the rank has
+    read, and is 0 if it has read nothing. A rank's facts are the result of `facts_of` for its
+    dataset, as JSON.
     """
     ranks: dict[int, list[int]] = {}
     for rank, fingerprint in enumerate(fingerprints):

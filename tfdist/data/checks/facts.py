@@ -152,9 +152,9 @@ def _depends_on_cores(dataset: tf.data.Dataset) -> bool:
 
 
 def _source_facts(arrays: list[tf.Tensor]) -> dict[str, int]:
-    """Fingerprints the file names, both as listed and sorted.
+    """Returns fingerprints of the file names in `arrays`, both as listed and sorted.
 
-    Without files, it fingerprints the first samples of the source arrays.
+    If no array holds file names, it returns fingerprints of the arrays' first samples.
     """
     for names in arrays:
         if names.dtype == tf.string and names.shape.rank == 1:

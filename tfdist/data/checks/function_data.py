@@ -91,7 +91,11 @@ def _has_equal_rows(tensor: tf.Tensor) -> bool:
 
 
 def _check_batch(shards: Sequence[object], group: ProcessGroup, *, by_labels: bool) -> None:
-    """With `by_labels`, floats are ignored, since augmentation hides that files are the same."""
+    """Raises if all ranks have the same first batch. This is a collective.
+
+    With `by_labels`, only the labels are compared if there are enough of them. Random augmentation
+    changes the floats, and would hide that the ranks read the same files.
+    """
     parts = tf.nest.flatten(shards, expand_composites=True)
     tensors = [one for one in parts if isinstance(one, tf.Tensor) and one.dtype not in _HANDLES]
     varying = [tensor for tensor in tensors if not _has_equal_rows(tensor)]

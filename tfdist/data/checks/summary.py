@@ -86,7 +86,10 @@ def summarize_validation(data: object) -> list[Part]:
 
 
 def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) -> str:
-    """Describes the first difference between two summaries; empty if there is none."""
+    """Describes the first difference between a checkpoint's summary and this run's summary.
+
+    Returns "" if there is none. The order of the samples counts only with `in_order`.
+    """
     names = [[part["name"] for part in parts] for parts in (saved, own)]
     if names[0] != names[1]:
         then, now = (", ".join(side) or "nothing to compare" for side in names)
@@ -131,8 +134,8 @@ def numbers_of_samples(array: np.ndarray) -> np.ndarray:
 def _of_attributes(source: object, least: int) -> list[Part]:
     """Summarizes the attributes of a dataset object that are arrays or lists of samples.
 
-    Attributes with fewer than `least` rows are ignored. So is the order, since the object may
-    shuffle its samples itself.
+    Attributes with fewer than `least` rows are ignored. The order of the rows is ignored too, since
+    the object may shuffle its samples itself.
     """
     parts = []
     for name, value in sorted(getattr(source, "__dict__", {}).items()):
@@ -157,7 +160,10 @@ def has_arrays(summary: Sequence[Part]) -> bool:
 
 
 def _of_dataset(dataset: tf.data.Dataset) -> list[Part]:
-    """Summarizes a pipeline's sources and what selects among their samples, but not its maps."""
+    """Summarizes a pipeline's sources, and transformations such as `take` that select samples.
+
+    The functions of `map` are not summarized.
+    """
     chain = sources(dataset)
     selecting = [source for source in chain if kind_of(source) in _SELECTING]
     # A `take` after a reshuffle limits an epoch, but does not set samples aside.
@@ -246,7 +252,10 @@ def _of_files(names: np.ndarray) -> list[int]:
 
 
 def _number_of_object(value: object) -> float:
-    """Hashes a string. Of a file only the name counts, since hosts may have other folders."""
+    """Reduces a value to one number: a number stays as it is, and a string is hashed.
+
+    Only the last part of a path is hashed, since hosts may keep files in different folders.
+    """
     if isinstance(value, int | float | np.integer | np.floating):
         return float(value) if math.isfinite(value) else 0.0
     data = value.encode(errors="replace") if isinstance(value, str) else value

@@ -43,8 +43,8 @@ def gather_rows(arrays: object, indices: tf.Tensor) -> object:
 def compared_rows(arrays: object, indices: tf.Tensor) -> object:
     """Returns the rows of a batch that ranks compare.
 
-    Of an array with small rows, such as labels, these are all of the batch's rows. Of any other
-    array, it is only the batch's first row.
+    If an array has small rows, such as labels, all rows of the batch are compared. For any other
+    array, only the first row of the batch is compared.
     """
     return tf.nest.map_structure(
         lambda array: tf.gather(array, indices if _has_small_rows(array) else indices[:1]), arrays

@@ -58,10 +58,10 @@ class RankDataset(input_lib.DistributedDataset):
         return type(self)(self._source.skip(count), self._strategy)
 
     def prepare_to_skip(self, steps: int = 0) -> bool:
-        """Lets new iterators skip batches without decoding them; returns whether they can.
+        """Lets new iterators skip batches without decoding them; returns whether that is possible.
 
-        If they can, new iterators begin after `steps` batches. That lasts until `skip` is called on
-        one of them.
+        If it is possible, each new iterator begins after `steps` batches. This setting lasts until
+        `skip` is called on one of these iterators.
         """
         with tf.device("CPU:0"):
             self._skippable = self._source.skippable()

@@ -30,7 +30,7 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
 
     Training and validation passes are replayed in Keras's order, since the two datasets may share a
     shuffle. `iterators` is the number of iterators that Keras had created over the training `data`
-    by then. Of those that Keras creates in one epoch, it reads only the first.
+    by then. Keras may create several iterators in one epoch, but reads only the first.
     """
     if not isinstance(data, RankDataset):
         return
@@ -56,7 +56,10 @@ def fast_forward(data: object, call: Call, epoch: int, iterators: int) -> None:
 
 
 def validation_data(data: RankDataset, call: Call) -> RankDataset | None:
-    """Returns the validation data as Keras will distribute it, if it has shuffles to replay."""
+    """Returns the validation data as Keras will distribute it.
+
+    Returns None if there is nothing to replay: no shuffle or random numbers that vary by pass.
+    """
     dataset = call.arguments.get("validation_data")
     if isinstance(dataset, tf.data.Dataset) and _varies_by_pass(dataset):
         # Distribute it directly, without comparing ranks.

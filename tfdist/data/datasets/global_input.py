@@ -43,8 +43,9 @@ class GlobalInput(BatchSource):
     """The default batch source: this rank's shards of each global batch.
 
     Every rank iterates over the whole dataset, so all ranks must read the same samples in the same
-    order. In return, each sees every batch and the end of the data. Where `plan_sharding` allows
-    it, a rank decodes and augments only its own samples, which is the costly part.
+    order. In return, every rank knows each batch and where the data ends, without communicating.
+    Where `plan_sharding` allows it, a rank decodes and augments only its own samples, which is the
+    costly part.
 
     A shard is empty where a batch has fewer samples than there are replicas.
 
@@ -138,7 +139,7 @@ class GlobalInput(BatchSource):
         return self.finished(sharded)
 
     def finished(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Gives a rebuilt pipeline the user's options, and reads ahead."""
+        """Adds the user's options to a rebuilt pipeline, and prefetches if `reads_ahead`."""
         dataset = in_order(dataset.with_options(self.common_dataset.options()))
         return dataset.prefetch(READ_AHEAD_STEPS) if self.reads_ahead else dataset
 

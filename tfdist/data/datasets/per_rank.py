@@ -129,7 +129,7 @@ class PerRankInput(BatchSource):
     def num_batches(self) -> tf.Tensor:
         """The largest number of steps of any rank.
 
-        The first read is a collective: every rank must make it.
+        The first access to this property is a collective: every rank must make it.
         """
         lengths = self._group.all_gather_stacked(np.array(self.dataset.cardinality(), np.int64))
         if lengths.min() < 0:
@@ -175,7 +175,7 @@ def _unwrapped(element: object) -> Any:
 
 
 def has_per_rank_data(call: Call) -> bool:
-    """Returns whether a call's input is per-rank data, whose shapes may differ between ranks."""
+    """Returns whether the input of a call, such as `fit`, differs between ranks."""
     data = call.arguments.get("x")
     return is_per_rank(data) or type(data).__name__ == "DatasetCreator"
 
@@ -274,9 +274,10 @@ def _check_file_sharding(chain: list[tf.data.Dataset], count: int) -> None:
 
 
 def _shard_files(dataset: tf.data.Dataset, world: World, readers: Sequence[int]) -> tf.data.Dataset:
-    """Reads this rank's share of the files, and batches it by this rank's part of the batch size.
+    """Returns a dataset of this rank's share of the files, batched by its part of the batch size.
 
-    If `readers` is not empty, only the ranks in it read.
+    If `readers` is not empty, the files are divided among those ranks only. Every other rank gets
+    an empty dataset.
     """
     chain = sources(dataset)
     count = len(readers) or world.size

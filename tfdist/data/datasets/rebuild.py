@@ -42,7 +42,10 @@ def shuffle_with(
     seed_generator: tf.Tensor,
     offset: tf.Tensor | None = None,
 ) -> tf.data.Dataset:
-    """Shuffles with the settings of the user's shuffle; `offset` is added to its seed."""
+    """Shuffles `dataset` with the settings of the user's shuffle, `original`.
+
+    `offset` is added to the seed of `original`.
+    """
     variant = tf.raw_ops.ShuffleDatasetV3(
         input_dataset=dataset._variant_tensor,
         buffer_size=original._buffer_size,

@@ -65,8 +65,9 @@ def rewrite_for_ranks(
     cache("file")           cache("file.rank1of4"), unless the file is complete
     ```
 
-    A rewrite is impossible if a later transformation cannot be reapplied. The last two cases then
-    raise an error. The other cases are left as they are, and the comparison of fingerprints shows
+    A rewrite is impossible if a later transformation cannot be reapplied. For `zip` and `cache`,
+    that raises an error. An order by timing is then fixed by reading that whole transformation
+    without threads. The other cases are left as they are, and the comparison of fingerprints shows
     whether the ranks' data differs.
 
     Args:
@@ -292,7 +293,10 @@ def _same_cache(cache: tf.data.Dataset, upstream: tf.data.Dataset) -> tf.data.Da
 
 
 class _SharedCacheDataset(dataset_ops.UnaryUnchangedStructureDataset):
-    """Caches a dataset in the memory of a user's cache, which must have the same elements."""
+    """An in-memory cache of `upstream` that shares its storage with the user's `cache`.
+
+    Both must cache the same elements.
+    """
 
     def __init__(self, upstream: tf.data.Dataset, cache: tf.data.Dataset) -> None:
         self._owner = cache  # the shared resource is deleted with the user's cache

@@ -77,7 +77,10 @@ class ShardedMap:
 
     @cached_on_dataset
     def build(self, origin: int, plan: ShardingPlan) -> tf.data.Dataset:
-        """Builds "fingerprinted shards" whose running fingerprint starts from `origin`."""
+        """Builds a dataset of this rank's shards, each element with a running fingerprint.
+
+        The fingerprint starts from `origin`, and covers all batches up to that element.
+        """
         arrays = indices_and_arrays(plan.node.dataset) if self.coverage != "all" else None
         if arrays is not None:
             dataset = fast_map(arrays, self._gather, "gather", self)
@@ -296,17 +299,21 @@ class Unmapped(NamedTuple):
         return sample
 
     def cached(self, local: tf.data.Dataset, key: Hashable) -> tf.data.Dataset:
-        """Caches a rank's data, in one cache for all pipelines that start from the user's cache.
+        """Caches `local`, the data of this rank, in place of the user's cache.
 
-        The plan makes a cache local only if all passes are equal, so the new cache cannot disagree
-        with the user's. `key` identifies how the rank's samples were selected.
+        All pipelines that start from the user's cache share the new cache if they have the same
+        `key`, which identifies how the rank's samples were selected. The plan allows a cache of one
+        rank's samples only if all passes are equal, so the two caches cannot disagree.
         """
         if self.cache is None:
             return local.cache()
         return DatasetInfo(self.cache.dataset).built.setdefault(key, local.cache())
 
     def map_tagged(self, pairs: tf.data.Dataset, cache_key: Hashable) -> tf.data.Dataset:
-        """Maps pairs of a sample and its tag, by as few transformations as possible."""
+        """Applies the deferred maps to pairs of a sample and its tag, fusing maps where possible.
+
+        The tag, which describes the sample's global batch, passes through unchanged.
+        """
         if not self.cached_stages or self.ends_with_cache:
             return self._mapped(self.stages, pairs)
         cached = self.cached(self._mapped(self.stages[: self.cached_stages], pairs), cache_key)
@@ -328,7 +335,11 @@ class Unmapped(NamedTuple):
 
 @cached_on_dataset
 def unmapped(stream: int | None, plan: ShardingPlan) -> Unmapped:
-    """Defers the local maps in a plan of samples. They will draw random numbers from `stream`."""
+    """Returns the samples of a plan before its local maps, together with those deferred maps.
+
+    A map is local if a rank runs it only on its own samples. The deferred maps will draw from the
+    random stream with the number `stream`.
+    """
     node = plan.node
     if plan.scope == "global":
         return Unmapped(node.dataset)

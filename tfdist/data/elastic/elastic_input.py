@@ -42,14 +42,14 @@ from tfdist.data.randomness.iteration_count import first_unshuffled
 from tfdist.data.sharding_plan import ShardingPlan
 from tfdist.data.tracker import inputs_of
 
-"""The signature of `ShardReader.reread`."""
 _BATCHES_AT_ONCE = 2
 
 
 def adapt(dataset: RankDataset, strategy: tf.distribute.Strategy, reread: Reread | None) -> object:
     """Adapts the distributed dataset of a Keras method to an elastic job.
 
-    The result yields `PendingBatch` if there is decoding to shard.
+    If each rank can decode or load only its own samples, the result yields `PendingBatch` objects,
+    which are sharded for the ranks that exist when the step runs.
     """
     source = dataset._source
     group = group_of(strategy)

@@ -36,7 +36,7 @@ class UnmappedBatches(NamedTuple):
 
 @cached_on_dataset
 def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
-    """Defers the local maps of a plan of batches."""
+    """Splits a plan into its unmapped global batches and a function that maps their shards."""
     node = plan.node
     if plan.scope == "global":
         return UnmappedBatches(node.dataset, _take)
@@ -77,7 +77,10 @@ def unmapped_batches(plan: ShardingPlan) -> UnmappedBatches:
 
 @functools.cache
 def _stream() -> int:
-    """Returns this process's random stream. Its rank would not do, since ranks are renumbered."""
+    """Returns the number of this process's random stream.
+
+    The rank cannot serve as that number, since an elastic job renumbers its ranks.
+    """
     return secrets.randbits(32)
 
 

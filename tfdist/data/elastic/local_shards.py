@@ -14,12 +14,18 @@ from tfdist.data.batches import with_unknown_batch_size
 
 
 def layout_of(world: World) -> list[int]:
-    """Returns what a rank's shards depend on: first replica, replica count and world size."""
+    """Returns what decides a rank's shards: [its first replica, all replicas, all ranks].
+
+    The first item is an index, and the other two are counts.
+    """
     return [world.first_replica, world.num_replicas, world.size]
 
 
 class PendingBatch:
-    """A global batch that is not sharded yet. `shards()` shards it for the ranks of that moment."""
+    """A global batch that is not sharded yet.
+
+    `shards()` returns this rank's shards, for the ranks that the job has at the time of the call.
+    """
 
     def __init__(self, shards: Callable[[], Sequence[object]]) -> None:
         self.shards = shards

@@ -249,7 +249,11 @@ class _Stream:
         self._dataset.is_same = own.has_samples_of(self._received)
 
     def _catch_up(self, slot: _Slot) -> None:
-        """Reads the batches that an earlier rank 0 has sent, and checks that they are the same."""
+        """Reads this rank's copy of the input up to `slot`, after it has taken over as rank 0.
+
+        Raises if the copy yields other samples than the earlier rank 0 sent, unless `check_input`
+        is "off".
+        """
         states = self._own_states or self._initial_states
         if self._batches.position < slot.position and states:
             self._load_states(states)

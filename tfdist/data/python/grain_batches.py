@@ -104,7 +104,10 @@ def _of_dataset(dataset: Any) -> GrainBatches | None:
 
 
 def _default_collate() -> Callable[[Sequence[object]], object]:
-    """Returns grain's own batch function; a custom one may need all samples, to pad them."""
+    """Returns Grain's default function for combining samples into a batch.
+
+    Only this function is known to work on a slice. A custom one may need all samples, to pad them.
+    """
     return sys.modules["grain"].MapDataset.range(1).batch(1)._batch_fn
 
 

@@ -84,7 +84,8 @@ class ShardReader:
     def probe(self) -> None:
         """Reads one sample twice to detect random augmentation.
 
-        If there is none, ranks compare full samples from now on, and not only labels.
+        If both reads are equal, ranks compare whole samples from now on. Otherwise they compare
+        only labels.
         """
         second = self.read(0, 1, 2) if self._batches.num_rows(0) > 1 else None
         if second is None or not _is_same(second, self.read(0, 1, 2)):

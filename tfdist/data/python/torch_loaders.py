@@ -156,7 +156,10 @@ class TorchInput:
         load_states(self._loaders, shared)
 
     def restore_local_generators(self) -> None:
-        """Undoes `share` for generators that differed, which a script may have seeded by rank."""
+        """Restores this rank's own generator states, where `share` has replaced them by rank 0's.
+
+        The script may have seeded those generators differently on each rank.
+        """
         if not self._replaced_states:
             return
         self.end_pass()
@@ -177,13 +180,19 @@ class TorchInput:
             yield batch
 
     def end_pass(self) -> None:
-        """Stops reading ahead, which would draw a different amount of numbers on each rank."""
+        """Stops loading the current pass.
+
+        Ranks would otherwise read ahead by different amounts, and their generators would diverge.
+        """
         with self._lock:
             self._pass = None
             self._num_ended += 1
 
     def get_state(self) -> TorchState | None:
-        """Returns what a resumed run or a joining worker needs; None without PyTorch."""
+        """Returns the state that a resumed run or a joining worker needs.
+
+        Returns None if PyTorch is not imported, or if the data differs between ranks.
+        """
         if imported_torch() is None or self._is_per_rank:
             return None
         with self._lock:

@@ -50,7 +50,8 @@ def overread_repeats(
 def with_seeds_by_pass(repeat: tf.data.Dataset) -> tf.data.Dataset:
     """Rebuilds a repeat from `overread_repeats`, with new seed generators in each pass.
 
-    The repeat is returned unchanged if a transformation after its shuffles cannot be reapplied.
+    The repeat is returned unchanged if one of its shuffles, or a transformation between that
+    shuffle and the repeat, cannot be reapplied.
     """
     chain = read_chain(repeat)
     shuffled = [node for node in chain.walk() if _reshuffles(node.dataset)]

@@ -65,7 +65,10 @@ def call_copy(
 
 
 def has_seeds(op: tf.Operation) -> bool:
-    """Returns whether an operation draws from a stream that its attributes seed."""
+    """Returns whether an operation is a stateful random op, with attributes for its seeds.
+
+    The seeds need not be set.
+    """
     return op.op_def.is_stateful and any(attribute.name == "seed2" for attribute in op.op_def.attr)
 
 
@@ -88,7 +91,11 @@ def has_default_seeds(graph: tf.Graph) -> bool:
 
 
 def _trace_number(definition: FunctionDef) -> int:
-    """Returns a sort key that orders functions alike in every process; a library's order varies."""
+    """Returns the number at the end of a function's name, or -1 if there is none.
+
+    Sorting by this number gives the order in which the functions were traced. That order is the
+    same in every process, unlike their order in a function library.
+    """
     number = definition.signature.name.rpartition("_")[2]
     return int(number) if number.isdigit() else -1
 

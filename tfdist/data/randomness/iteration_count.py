@@ -91,7 +91,10 @@ def iteration_count(dataset: object) -> int:
 
 
 def replay_iterations(dataset: tf.data.Dataset, times: int) -> None:
-    """Creates iterators until `times` have been made, so the next one has its original order."""
+    """Creates and drops iterators over a dataset until it has had `times` iterators.
+
+    The next iterator then shuffles in the same order as it did in the original run.
+    """
     for _ in range(times - iteration_count(dataset)):
         iter(dataset)
 

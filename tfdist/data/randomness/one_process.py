@@ -1,7 +1,7 @@
 """Makes unseeded shuffles reproducible in a job of one process, so that it can resume exactly.
 
 A job of several ranks needs no help, since the strategy sets a global seed for all of them. With
-one process it sets no global seed, so that all other random operations behave as in plain
+one process the strategy sets no global seed, so that all other random operations behave as in plain
 TensorFlow.
 """
 

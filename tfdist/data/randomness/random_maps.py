@@ -37,7 +37,7 @@ class StreamInfo(Record):
 
 
 def is_draw(op: tf.Operation) -> bool:
-    """Returns whether an operation draws from a stream that `call_on_stream` can replace."""
+    """Returns whether an operation draws random numbers that `call_on_stream` can reseed."""
     if op.type in ("AssignVariableOp", "RngReadAndSkip"):
         return _is_generator_state(captured_from(op.inputs[0]))
     return has_seeds(op)
@@ -57,7 +57,7 @@ def has_seeded_draws(graph: tf.Graph) -> bool:
 
 
 def has_unseeded_draws(graph: tf.Graph) -> bool:
-    """Returns whether a function has a random operation that TensorFlow would seed by chance."""
+    """Returns whether a function has a random operation that the script has not seeded."""
     return not all(_are_seeded(graph))
 
 
@@ -92,9 +92,10 @@ def call_on_stream(
 
 
 def _state_on_stream(tensor: tf.Tensor, stream: int) -> tf.Tensor:
-    """Replaces the handle of a generator's state by that of a copy with another key.
+    """Returns the handle of a copy of a random generator's state, reseeded for `stream`.
 
-    The user's variable must stay equal on all ranks, since a model may hold it too.
+    A tensor that is not the handle of such a state is returned unchanged. The user's variable is
+    not reseeded, since a model may hold it too and it must stay equal on all ranks.
     """
     if not _is_generator_state(tensor):
         return tensor
@@ -117,7 +118,11 @@ def _is_generator_state(tensor: tf.Tensor) -> bool:
 
 
 def captured_from(tensor: tf.Tensor) -> tf.Tensor:
-    """Returns the outermost tensor that a function's input captures; else the tensor itself."""
+    """Returns the outer tensor that a function has captured as `tensor`.
+
+    Captures are followed through all nested functions. A tensor that is not a capture is returned
+    unchanged.
+    """
     if tf.is_symbolic_tensor(tensor):
         for external, internal in tensor.graph.captures:
             if internal is tensor:

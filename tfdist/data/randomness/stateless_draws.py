@@ -38,10 +38,11 @@ def write_key(slot: int | Sequence[int], key: int | Sequence[int] | tf.Tensor) -
 
 
 def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
-    """Returns a function with the inputs and outputs of an unseeded operation; None for others.
+    """Returns a stateless function that can replace an unseeded random operation.
 
-    An operation that has no stateless form, such as a candidate sampler, stays unseeded.
-    `number` tells the operations of a function apart.
+    Returns None for any other node, and for an operation that has no stateless form, such as a
+    candidate sampler. `number` distinguishes the random operations of one function. As a side
+    effect, a `While` node is made to run its iterations one at a time.
     """
     if node.op == "While":  # parallel iterations would draw in any order
         node.attr["parallel_iterations"].i = 1
@@ -70,7 +71,10 @@ def stateless_form(node: NodeDef, slot: int, number: int) -> FunctionDef | None:
 
 
 def lacks_stateless_form(node: NodeDef) -> bool:
-    """Returns whether an operation is unseeded and cannot be replaced, so that ranks draw apart."""
+    """Returns whether an operation is unseeded and has no stateless replacement.
+
+    Such an operation draws different numbers on each rank.
+    """
     return _is_unseeded(node) and node.op not in _STATELESS
 
 
@@ -152,14 +156,21 @@ def _poisson(node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, rate: tf.Tensor) 
 
 
 def _for_each(shape: tf.Tensor, parameter: tf.Tensor) -> tf.Tensor:
-    """Appends a parameter's shape: the stateful ops draw `shape` for each of its values."""
+    """Returns `shape` followed by the shape of `parameter`.
+
+    That is the shape of a stateful op's result: it draws `shape` for each value of the parameter.
+    """
     return tf.concat([shape, tf.shape(parameter, shape.dtype)], 0)
 
 
 def _parameterized_normal(
     node: NodeDef, seed: tf.Tensor, shape: tf.Tensor, *parameters: tf.Tensor
 ) -> tf.Tensor:
-    """Draws transposed: the stateful op has its parameters on the first axis, this on the last."""
+    """Replaces `ParameterizedTruncatedNormal` by its stateless form.
+
+    The stateful op applies its parameters along the first axis, and the stateless op along the
+    last. So the numbers are drawn in the reversed shape, and then transposed.
+    """
     means, stddevs, minvals, maxvals = (tf.broadcast_to(one, shape[:1]) for one in parameters)
     drawn = tf.raw_ops.StatelessParameterizedTruncatedNormal(
         shape=tf.reverse(shape, [0]),

@@ -114,7 +114,7 @@ class _DrawInfo(Record):
 
 
 def renew_input_seed() -> None:
-    """Derives the seed of a `fit` from the previous one, and forgets all passes."""
+    """Derives the input seed of a new `fit` from the previous seed, and resets the pass counts."""
     set_input_seed(_hash(get_input_seed()))
     _numberings[:] = [_Numbering()]
 
@@ -153,7 +153,10 @@ def begin_pass(dataset: tf.data.Dataset) -> None:
 
 
 def draws_by_pass(dataset: tf.data.Dataset) -> bool:
-    """Returns whether a dataset's last transformation depends on the number of earlier passes."""
+    """Returns whether a dataset's last transformation draws other random numbers in each pass.
+
+    That is the case if one of its functions is seeded by the key of the pass.
+    """
     return any(map(_DrawInfo.passes.is_set, dataset._functions()))
 
 

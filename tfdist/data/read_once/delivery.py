@@ -20,7 +20,7 @@ _WITH_SAMPLES = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
 
 
 class Delivery(NamedTuple):
-    """The shards of this rank's replicas, and whether those of all replicas have one size."""
+    """The shards of this rank's replicas; `is_even` if all shards of the batch have one size."""
 
     shards: tuple[object, ...]
     is_even: bool
@@ -36,7 +36,9 @@ def can_send(spec: object) -> bool:
 
 
 def messages_of(read: Callable[[], object], world: World, *, is_whole: bool) -> list[Message]:
-    """Reads a batch, and returns each rank's message. The end and an error are messages too.
+    """Calls `read` for the next batch, and returns the message to send to each rank.
+
+    At the end of the data, or if `read` raises, the messages report that instead.
 
     With `is_whole`, every rank gets the whole batch as its one shard.
     """

@@ -43,7 +43,9 @@ _REMEDIES = (
 
 
 def differing_ranks(batch: object, coordinator: Coordinator) -> list[int]:
-    """Returns the ranks whose batch is not rank 0's; a rank that has none counts as different.
+    """Returns the ranks whose batch differs from rank 0's batch.
+
+    A batch of None differs from any real batch.
 
     This is a collective: every rank must call it.
     """
@@ -132,7 +134,10 @@ def samples_of(batch: object) -> np.ndarray:
 
 
 def read_samples(batches: Pass) -> np.ndarray:
-    """Projects a rank's first samples: enough that a shuffled epoch contains some of them."""
+    """Reads up to `_NUM_SAMPLES` samples, and returns their projections (see `samples_of`).
+
+    That many are read so that an epoch of shuffled data on rank 0 very likely contains one of them.
+    """
     samples = samples_of(batches.peek())[:0]
     while max(len(samples), batches.position) < _NUM_SAMPLES and batches.peek() is not None:
         more = samples_of(batches.read())

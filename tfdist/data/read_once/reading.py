@@ -23,7 +23,11 @@ class Pass:
         self.watchers: list[Callable[[object], None]] = []
 
     def peek(self) -> object:
-        """Returns the next batch without consuming it; None at the end, or if `read` will raise."""
+        """Returns the next batch without consuming it.
+
+        Returns None at the end of the data, and also if reading has failed. The next `read` then
+        raises the error.
+        """
         if not self._ahead:
             try:
                 self._ahead.append(self._next())

@@ -248,10 +248,12 @@ class ReadOnceDataset(RankDataset):
         return np.array(json.loads(self._strategy._coordinator.first_text("read input", text)))
 
     def share_generators(self) -> None:
-        """Copies the state of rank 0's random generators to the ranks that matched it at the start.
+        """Copies the state of rank 0's random generators to the other ranks.
 
-        Reading the input advances only rank 0's generators. This is a collective: every rank must
-        call it, while the input is idle.
+        This is needed because reading the input advances only rank 0's generators. A rank keeps its
+        own state if its generators already differed from rank 0's when this dataset was created.
+
+        This is a collective: every rank must call it, while the input is idle.
         """
         state = self._group.broadcast_bytes(get_seed_state())
         if self._follows_rank_0 and self._group.global_world.rank:
@@ -259,7 +261,11 @@ class ReadOnceDataset(RankDataset):
 
 
 def _steps_of(call: Call | None) -> int | None:
-    """Returns the number of steps that a call has been given for the input that it is preparing."""
+    """Returns the argument that limits the steps over the input that a call is preparing.
+
+    That is `steps_per_epoch`, `validation_steps` or `steps`. The result is None if the argument is
+    not set, or if there is no call.
+    """
     if call is None:
         return None
     of_fit = "steps_per_epoch" if is_trained_on(call) else "validation_steps"

@@ -62,7 +62,11 @@ def _with_implementations(last: Node) -> list[Node]:
 
 
 def _samples_of(node: Node) -> list[tuple[list[bytes], tf.data.Dataset]]:
-    """Returns the paths of some files that a transformation reads, and hashes of their records."""
+    """Returns the paths of some files that a transformation reads, and hashes of their records.
+
+    The result is a list of one such pair. It is empty if the transformation reads no files, or if
+    they cannot be sampled.
+    """
     if node.kind == "csv":
         names = np.ravel(node.dataset._filenames)[:_NUM_FILES].tolist()
         return [(names, _fingerprints(node.dataset))]

@@ -12,7 +12,7 @@ _MAX_INDICES = 10**8
 
 
 def split_of(node: Node) -> Split:
-    """Returns how the table says that a transformation is split."""
+    """Returns how a transformation is split, according to `table.TRANSFORMATIONS`."""
     return TRANSFORMATIONS[node.kind].split
 
 

@@ -41,8 +41,8 @@ class Part(NamedTuple):
 def select(node: Node, selection: Selection) -> Part:
     """Selects this rank's elements from a node's output, without splitting the node's inputs.
 
-    A source in memory is indexed directly. Any other dataset is computed in full by every rank,
-    which drops the elements of the others.
+    A source in memory is indexed directly. Any other dataset is computed in full by every rank, and
+    each rank then drops the elements of the other ranks.
 
     Raises:
         CannotSplitError: If ranks might get the elements in different orders, or if default

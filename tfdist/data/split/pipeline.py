@@ -150,7 +150,7 @@ class _Splitter:
         return Share(part.dataset, layout, part.readers_per_file)
 
     def _repeats_together(self, node: Node) -> bool:
-        """Returns whether this is a `repeat` whose passes all ranks begin at the same step."""
+        """Returns whether a node is a `repeat` whose passes all ranks begin at the same step."""
         return nodes.is_endless(node) or node is self._repeat
 
     def _repeats_alone(self, node: Node) -> bool:

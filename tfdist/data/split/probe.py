@@ -17,7 +17,10 @@ _MAX_EXTRA_READS = 0.05
 
 
 def is_cheap(num_probed: int, num_own: int) -> bool:
-    """Returns whether probing in each pass adds little to the samples that a rank reads anyway."""
+    """Returns whether probing `num_probed` samples in each pass costs little.
+
+    It does if they are at most 5% of the `num_own` samples that the rank reads anyway.
+    """
     return num_probed <= _MAX_EXTRA_READS * num_own
 
 

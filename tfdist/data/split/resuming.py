@@ -48,8 +48,9 @@ class SkippableShare(NamedTuple):
 def skippable_share(share: Share, original: tf.data.Dataset, rank: int) -> SkippableShare | None:
     """Rebuilds a share with a filter for skipping; returns None if that is not safe.
 
-    It is not safe if skipping the maps could change later samples, as with Python code, seeded
-    random numbers or a cache. It also needs a share whose elements are shards, not whole batches.
+    Skipping is not safe if leaving out the maps could change later samples, as with Python code,
+    seeded random numbers or a cache. The result is also None if the share's elements are whole
+    batches instead of shards.
     """
     is_stateful = calls_python(original) or any(map(has_reproducible_draws, sources(original)))
     is_cached = any(kind_of(source) == "cache" for source in sources(original))

@@ -64,10 +64,10 @@ def reads_generator(node: Node) -> bool:
 def _check_python(node: Node, *, is_batched: bool) -> None:
     """Refuses Python code that may keep a read position, since every rank would read the same data.
 
-    A Python function is accepted if two conditions hold. It has `num_parallel_calls`, by which the
-    script states that the order of calls does not matter. And it receives more than integers: a
-    function that gets only a step number may ignore it and read from a queue. A function that
-    starts a generator needs only the second condition.
+    A Python function is accepted if two conditions hold. First, its `map` has `num_parallel_calls`,
+    by which the script states that the order of calls does not matter. Second, its arguments are
+    not just integers: a function that gets only a step number may ignore it and read from a queue.
+    A function that starts a generator needs only the second condition.
     """
     specs = tf.nest.flatten(node.inputs[0].dataset.element_spec)
     max_rank = 1 if is_batched else 0

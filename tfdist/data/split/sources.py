@@ -132,7 +132,7 @@ def _checked(share: Share, dataset: tf.data.Dataset, call: Call) -> Share:
 
 
 def _report_shared_files(share: Share, dataset: tf.data.Dataset, inputs: InputTracker) -> None:
-    """Recommends `records` where it would save reads."""
+    """Logs, once, a recommendation of `tfdist.data.records` if ranks read the same TFRecords."""
     line = (
         f"With `shard_input`, each file is read by {share.readers_per_file} ranks. With "
         "`tfdist.data.records`, each reads only its own records. See docs/training/records.md."

@@ -1,9 +1,9 @@
 """Turns the elements that ranks have read into the shards of global batches.
 
 Shares may differ in length, so before each step the ranks must agree on whether all have enough
-samples. To save a message, a rank reads one step ahead, and the barrier of the current step carries
-its answer. Ranks exchange messages here only if some rank has too few samples, or if no barrier has
-run. The batches are the same either way.
+samples. To save a message, a rank reads one step ahead, and reports in the barrier of the current
+step whether it has enough for the next. Ranks exchange messages here only if some rank has too few
+samples, or if no barrier has run. The batches are the same either way.
 """
 
 import hashlib
@@ -36,7 +36,7 @@ class Peers(Protocol):
 
 
 class Shards(NamedTuple):
-    """The shards of this rank's replicas, and whether those of all replicas have one size."""
+    """The shards of this rank's replicas; `is_even` if all shards of the batch have one size."""
 
     values: tuple[object, ...]
     is_even: bool
@@ -106,9 +106,10 @@ class Stream:
         self.upcoming: Shards | None = None
 
     def _announce(self, signature: int) -> None:
-        """Has the next barrier compare the ranks' signatures of what they have read ahead.
+        """Tells the next barrier what this rank has read ahead, to compare with the other ranks.
 
-        A signature of 0 means that this rank has too little for the next step.
+        `signature` is a number that describes what was read, such as a hash of its shapes. It is 0
+        if this rank has too few samples for the next step.
         """
         # With the name in the hash, an agreement on another iterator's batch does not count.
         self._announced = signature and _hash((self._name, signature))
@@ -225,7 +226,11 @@ class SampleStream(Stream):
             wanted = len(queue) + math.ceil(missing / num_reading)
 
     def _redistribute(self, queue: RowQueue, available: Sequence[int], total: int) -> object:
-        """Returns this rank's samples of a batch, after ranks have sent others their surplus."""
+        """Returns this rank's samples of a global batch of `total` samples.
+
+        First, the ranks that have more samples than they need send some to the ranks that have too
+        few.
+        """
         rank = self._world.rank
         wanted = sizes_by_rank(total, self._world)
         # An empty shard needs the shape of the others, which may not be static, so it is sent too.

@@ -29,10 +29,11 @@ _UNREADABLE = (
 def records(
     files: Path | Iterable[Path], shuffle: bool = False, seed: int | None = None
 ) -> tf.data.Dataset:
-    """Reads TFRecord files so that each rank reads only its own records, however many there are.
+    """Reads TFRecord files so that each rank reads only its own records.
 
-    The order is the same in one process and on any number of ranks. The ranks index the files
-    together, so every rank must call this, except within `chief_first`.
+    This works with any number of files. The order is the same in one process and on any number of
+    ranks. The ranks index the files together, so every rank must call this, except within
+    `chief_first`.
 
     Args:
         files: A pattern, whose matches are sorted, or a list of paths. The files must be
@@ -123,7 +124,7 @@ def _read_at(path: tf.Tensor, offset: tf.Tensor, size: tf.Tensor) -> tf.Tensor:
 
 
 def check_files(dataset: tf.data.Dataset) -> None:
-    """Raises if one of the files that this rank has indexed for a pipeline has changed since."""
+    """Raises if a file of a `records` dataset has changed since this rank indexed it."""
     for source in filter(DatasetInfo.index.is_set, sources(dataset)):
         for file in DatasetInfo(source).index.watched:
             file.check_unchanged()

@@ -97,7 +97,10 @@ def global_batches(batching: Batching, samples: tf.data.Dataset) -> tf.data.Data
 
 
 def _blocks(dataset: tf.data.Dataset, start: int, stop: int) -> tf.data.Dataset | None:
-    """Returns elements `start` to `stop` as vectors; None unless they are ranges of positions."""
+    """Returns elements `start` to `stop` of a dataset of record positions, grouped in vectors.
+
+    Returns None unless those positions can be computed as ranges of consecutive integers.
+    """
     kind = kind_of(dataset)
     if isinstance(dataset, PermutationDataset):
         return _ranges(dataset.origins, start, min(stop, dataset.length))

@@ -1,4 +1,4 @@
-"""What Horovod's callbacks share: they make sense only if the ranks train one model."""
+"""The base class of Horovod's callbacks, which checks that the ranks train one model."""
 
 from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.interception import interceptor_within
@@ -17,7 +17,10 @@ class HorovodCallback(keras.callbacks.Callback):
     """A callback for a model whose gradients are reduced."""
 
     def _check_optimizer(self) -> None:
-        """Refuses a `fit` whose steps have reduced nothing. Call it after a batch."""
+        """Raises if `fit` trains without reducing gradients over the ranks.
+
+        Call it after a batch, when the step has been traced.
+        """
         is_in_fit = bool(getattr(self, "params", None))  # a custom loop need not set any
         if is_in_fit and size() > 1 and _trains_without_all_reduce(self.model):
             raise UsageError(

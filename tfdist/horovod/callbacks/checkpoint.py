@@ -8,7 +8,7 @@ from tfdist.horovod.callbacks.base import Logs
 class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):
     """Keras's `ModelCheckpoint` with `save_best_only`. Set its `filepath` before `fit`.
 
-    It saves on each rank that has it, so give it to one.
+    Every rank that has this callback writes the file, so add it on only one rank.
 
     Example:
         >>> import tempfile

@@ -16,19 +16,29 @@ from tfdist.optimizers.lars import LARS
 
 
 class _UpdateInfo(Record):
-    """An optimizer's `update_step`; on the optimizer, Keras would save the variable."""
+    """What tfdist attaches to an optimizer's `update_step` function.
+
+    The momentum variable is kept here, since Keras would save it if it were on the optimizer.
+    """
 
     momentum = Field[tf.Variable]()
 
 
 class _MomentumInfo(Record):
-    """A momentum variable, which several callbacks may correct for the same batch."""
+    """What tfdist attaches to a momentum variable: its value before any correction.
+
+    Several callbacks may correct the momentum for the same batch.
+    """
 
     uncorrected = Field[float | None](None)
 
 
 class _Momentum(ResourceVariable):
-    """A positive momentum. Optimizers compare it with 0 in Python, to see if they have one."""
+    """A momentum variable that always compares as greater than 0.
+
+    Optimizers compare their momentum with 0 in Python, which a plain variable would not allow while
+    a step is traced.
+    """
 
     def __gt__(self, zero: object) -> bool:
         return True
@@ -38,7 +48,10 @@ class _Momentum(ResourceVariable):
 
 
 def momentum_variable(model: keras.Model) -> tf.Variable | None:
-    """Returns the variable from which the model's steps read their momentum; None without one."""
+    """Returns a variable from which the model's steps read the optimizer's momentum.
+
+    Returns None if the optimizer has no momentum that needs correcting when the rate changes.
+    """
     optimizer = innermost(model.optimizer)
     momentum = getattr(optimizer, "momentum", 0)
     if isinstance(momentum, tf.Variable):  # a legacy optimizer of Keras 2
@@ -57,7 +70,7 @@ def momentum_variable(model: keras.Model) -> tf.Variable | None:
 
 
 def correct_momentum(variable: tf.Variable, factor: float) -> None:
-    """Multiplies a momentum until `restore_momentum`."""
+    """Multiplies a momentum by `factor`, until `restore_momentum` is called."""
     value = read_number(variable)
     if _MomentumInfo(variable).uncorrected is None:
         _MomentumInfo(variable).uncorrected = value
@@ -72,7 +85,11 @@ def restore_momentum(variable: tf.Variable) -> None:
 
 
 def _read_from_variable(optimizer: keras.optimizers.Optimizer, variable: tf.Variable) -> None:
-    """Swaps it in only during an update, so that the config and saved files keep the number."""
+    """Makes an optimizer's updates read their momentum from `variable`.
+
+    The variable replaces `optimizer.momentum` only during `update_step`, so that the optimizer's
+    config and saved files still hold a number.
+    """
     original = optimizer.update_step
 
     @unconverted

@@ -1,4 +1,4 @@
-"""Has Keras's callback list report the points of its loop to `Fit`."""
+"""Makes Keras's `CallbackList` call the matching method of `Fit` for each training hook."""
 
 from __future__ import annotations
 
@@ -78,9 +78,11 @@ def patch_callback_list(patch: Patch) -> None:
 
 
 def _get_flag(model: keras.Model) -> object:
-    """Returns the ranks' decision to the loop of `fit`, and the model's own flag to all others.
+    """Reads `model.stop_training`.
 
-    A thread or signal handler may set the flag just after the decision, which would stop one rank.
+    The loop of `fit` gets the decision that all ranks have agreed on, and any other caller gets the
+    model's own flag. A thread or signal handler may set that flag just after the decision, which
+    would otherwise stop only one rank.
     """
     stopper = stopper_of(model)
     if stopper is not None and stopper.decision is not None:

@@ -45,7 +45,7 @@ class ChiefCallbacks:
         """Returns this rank's callbacks.
 
         In an elastic job, rank 0 runs the backup, the progress bar and `RankZeroOnly` callbacks,
-        and the others stand by.
+        and the other ranks get inactive stand-ins that can take over.
         """
         if self._group.rank and self._group.global_world.may_be_chief:
             callbacks = list(callbacks)
@@ -61,7 +61,9 @@ class ChiefCallbacks:
     def assign_loggers(
         self, callbacks: list[keras.callbacks.Callback], max_loggers: int
     ) -> list[keras.callbacks.Callback]:
-        """Leaves each log to the lowest rank that has its path.
+        """Returns the callbacks, without the loggers whose path a lower rank also writes.
+
+        In an elastic job, such a logger is replaced by an inactive stand-in instead.
 
         `max_loggers` is the largest number of loggers on any rank. This is a collective: every
         rank must call it.
@@ -100,7 +102,10 @@ class ChiefCallbacks:
         return not self.is_written(path)
 
     def is_written(self, path: object) -> bool:
-        """Returns whether a lower rank writes this checkpoint: on this host, or any for a URL."""
+        """Returns whether a lower rank writes the checkpoint at `path`.
+
+        For a local path only the ranks of this host count. For a URL, all ranks count.
+        """
         return self._is_written_in_job if is_remote(path) else self._is_written_on_host
 
     def compare_checkpoints(self, numbers: Sequence[int]) -> None:
@@ -135,12 +140,12 @@ class ChiefCallbacks:
 
 
 class _StandbyCallback(keras.callbacks.Callback):
-    """A callback that is inactive until this rank becomes the chief.
+    """A stand-in that keeps a callback inactive until this rank takes over from a lost rank.
 
-    It then continues where the lost rank stopped.
+    The callback then continues where the lost rank stopped.
 
-    `num_committed` counts the operations that all ranks have finished; `params` are added to those
-    that `fit` sets.
+    `num_committed` returns the number of operations that all ranks have finished. `params` are
+    added to the callback parameters that `fit` sets.
     """
 
     def __init__(

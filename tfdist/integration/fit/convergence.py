@@ -1,4 +1,4 @@
-"""Names the settings with which a `fit` is known to converge badly, before its first step."""
+"""Warns, before the first step, of settings with which a `fit` is known to converge badly."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 def warn_of_known_failures(callbacks: keras.callbacks.CallbackList, first_epoch: int) -> None:
-    """Judges a `fit` on rank 0, unless it continues earlier training."""
+    """Logs on rank 0 if a batch normalization's momentum or LARS's settings do not suit a `fit`.
+
+    Nothing is logged if the optimizer has already made updates, or the number of steps is unknown.
+    """
     model, params = callbacks.model, getattr(callbacks, "params", None) or {}
     steps = (params.get("steps") or 0) * (params.get("epochs", 0) - first_epoch)
     if not steps or group_of(model.distribute_strategy).rank:
@@ -56,7 +59,7 @@ def warn_of_known_failures(callbacks: keras.callbacks.CallbackList, first_epoch:
 
 
 def _has_initial_averages(layer: keras.layers.BatchNormalization, model: keras.Model) -> bool:
-    """Returns False for a pretrained layer."""
+    """Returns whether a layer's moving mean is still all zeros, unlike in a pretrained layer."""
     if not layer.built:
         return True
     # Only rank 0 is here, and reading the distributed variable would reduce it over all ranks.

@@ -80,7 +80,7 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
 
 
 def calling_directly(wrap: Callable[..., StepFunction]) -> Callable[..., StepFunction]:
-    """Extends the method by which Keras wraps the function of one step."""
+    """Wraps `wrap`, Keras's wrapper of a step function, so that steps use `DirectCalls`."""
 
     def wrap_directly(
         self: keras.Model, step: tf.types.experimental.PolymorphicFunction

@@ -85,7 +85,10 @@ def _is_on_first_device(variable: tf.Variable, strategy: tf.distribute.Strategy)
 
 
 def _mirrored(variable: tf.Variable, strategy: tf.distribute.Strategy) -> tf.Variable:
-    """Makes a variable the first copy of a mirrored one, so that earlier traces see updates."""
+    """Returns a mirrored variable whose first copy is `variable` itself.
+
+    Functions that were traced with `variable` therefore still see its updates.
+    """
     unused = [variable]
 
     def create_copy(**arguments: object) -> tf.Variable:

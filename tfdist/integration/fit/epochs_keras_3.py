@@ -111,7 +111,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self._num_batches = steps
 
     def set_steps_per_epoch(self, steps: int) -> None:
-        """Replaces the argument of `fit`."""
+        """Replaces the `steps_per_epoch` that was passed to `fit`."""
         self.steps_per_epoch = steps
 
     def restart_input(self) -> None:
@@ -211,7 +211,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
             yield step
 
     def _start_workers_on_reader(self) -> None:
-        """Keeps Keras from starting a `PyDataset`'s workers on ranks that receive their batches."""
+        """Lets only rank 0 start a `PyDataset`'s workers, if it reads for all ranks."""
         dataset = self._distributed_dataset
         if self._enqueuer is not None and isinstance(dataset, ReadOnceDataset):
             group = group_of(self._distribute_strategy)

@@ -19,14 +19,17 @@ from tfdist.xla.compiler import is_compiler_failure
 
 
 class _ErrorInfo(Record):
-    """An error of TensorFlow."""
+    """What tfdist attaches to a TensorFlow error: whether it already has an explanation."""
 
     is_explained = Field[bool](False)
 
 
 @contextlib.contextmanager
 def watching(call: Call) -> Iterator[Callable[[BaseException], None]]:
-    """Watches a method for stalled and failed ranks; yields a function that announces its error."""
+    """Watches for stalled and failed ranks while a Keras method runs.
+
+    Yields a function that the caller uses to tell the other ranks of an error in that method.
+    """
     strategy = call.model.distribute_strategy
     if not is_ours(strategy):
         yield lambda error: None

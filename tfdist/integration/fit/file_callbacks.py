@@ -23,7 +23,10 @@ from tfdist.step.runner import runner_of
 
 @runtime_checkable
 class _Report(Protocol):
-    """A callback that writes on rank 0, and gathers the others' numbers if all ranks have it."""
+    """A callback that writes a report on rank 0.
+
+    If all ranks have the callback, it also gathers the other ranks' numbers for the report.
+    """
 
     is_on_all_ranks: bool
 
@@ -32,7 +35,8 @@ class _Report(Protocol):
 def assigning_writers(call: Call) -> Iterator[None]:
     """Replaces the callbacks of a `fit`, so that each file has the writer of `file_writers.py`.
 
-    A rank that has a path of its own writes to it. This is a collective: every rank must enter it.
+    A rank whose path no other rank has always writes to that path. This is a collective: every rank
+    must enter it.
     """
     strategy = call.model.distribute_strategy
     user_callbacks = call.arguments.get("callbacks")

@@ -12,7 +12,7 @@ from tfdist._compat.keras_version import keras
 
 
 class Writer(enum.Enum):
-    """Which of the ranks that have the same path writes to it, and what the others do."""
+    """Which rank writes to a path that several ranks have, and what the other ranks do."""
 
     LOWEST_RANK = enum.auto()
     """The others run no hook of the callback, but stand by in an elastic job."""
@@ -63,7 +63,7 @@ def writer_of(callback: keras.callbacks.Callback) -> Writer:
 def written_by(
     callbacks: Sequence[keras.callbacks.Callback], *writers: Writer
 ) -> list[keras.callbacks.Callback]:
-    """Returns the callbacks that have one of some kinds of writer."""
+    """Returns the callbacks whose `writer_of` is one of `writers`."""
     return [callback for callback in callbacks if writer_of(callback) in writers]
 
 

@@ -27,7 +27,7 @@ def implements(target: object, hook: Callable[..., _Hook]) -> TypeGuard[_Hook]:
 
 
 class SetupHook(Protocol):
-    """A callback that changes the model, or adds other callbacks, before anything has seen them."""
+    """A callback that changes the model, or adds other callbacks, before Keras's `fit` starts."""
 
     def on_fit_setup(self) -> None:
         """Runs on all ranks before Keras's `fit`, and may replace the call's `callbacks`."""
@@ -79,7 +79,9 @@ class EpochEndHook(Protocol):
 
 
 class LearningRate(Protocol):
-    """The product of the learning rate callbacks, which must not depend on their order.
+    """The learning rate that all learning rate callbacks of a `fit` set together.
+
+    It must not depend on the order of these callbacks.
 
     Attributes:
         params: Keras gives all callbacks of a `fit` the same ones, so they identify the `fit`.
@@ -109,7 +111,7 @@ class LearningRate(Protocol):
 
 
 class TrainingInfo(Record):
-    """A model while it trains."""
+    """What tfdist attaches to a model while it trains."""
 
     # It is stored on the model, since a custom loop may call the callbacks without any `fit`.
     learning_rate = Field[LearningRate | None](None)

@@ -118,7 +118,7 @@ def _split(prepared: PreparedInput, kind: Kind, group: ProcessGroup) -> InputLay
 
 
 class _WrappedPyDataset(_PyDataset):
-    """Has the length, the workers and the hooks of a user's dataset."""
+    """A base class that passes on the length, workers and epoch hooks of a user's dataset."""
 
     def __init__(self, dataset: keras.utils.PyDataset, batches_per_worker: int = 0) -> None:
         super().__init__(**worker_arguments(dataset, batches_per_worker))

@@ -26,7 +26,7 @@ _requested: contextvars.ContextVar[Jit] = contextvars.ContextVar("tfdist_jit", d
 
 
 def requested_jit() -> Jit:
-    """Returns what the model whose step function is running was compiled with."""
+    """Returns the `jit_compile` setting of the model whose step function is running."""
     return _requested.get()
 
 
@@ -90,7 +90,7 @@ def supports_jit(model: keras.Model) -> bool:
 
 
 def compiles_by_default(model: keras.Model) -> bool:
-    """Returns what "auto" means for a model in one process."""
+    """Returns whether `jit_compile="auto"` would compile this model in plain Keras."""
     return has_accelerator() and supports_jit(model)
 
 
@@ -156,9 +156,9 @@ def with_fallback(
     If the compiler fails on the forward or backward pass of the first step, that step is repeated
     without XLA, and later steps run without it too.
 
-    All ranks compile the same first graph, so all fail, and before any of them has sent a
-    gradient. A later batch may have a new shape on some ranks only, and the others would wait in
-    the all-reduce while those repeat the step.
+    Only the first step can be repeated. All ranks compile the same graph for it, so all fail before
+    any has sent a gradient. A later batch may have a new shape on only some ranks, and the other
+    ranks would wait in the all-reduce while those ranks repeat the step.
     """
     has_run = False
 

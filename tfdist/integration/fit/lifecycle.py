@@ -85,8 +85,10 @@ _running: contextvars.ContextVar[Fit | None] = contextvars.ContextVar("tfdist_fi
 class Fit:
     """One call of `fit`, with its learning rate, stopping, preemption, progress and file writers.
 
-    A loop that did not start in `run` has only the learning rate. That is a custom loop with a
-    `CallbackList`, or a `fit` that Python looked up before a callback had installed the patches.
+    If a training loop was not started by `run`, this object manages only its learning rate. That
+    happens in a custom loop with a `CallbackList`. It also happens in `model.fit(callbacks=[...])`
+    if creating one of those callbacks installs the patches, since Python has already looked up the
+    unpatched `fit`.
     """
 
     def __init__(self, call: Call) -> None:
@@ -101,13 +103,13 @@ class Fit:
 
     @classmethod
     def of_call(cls, call: Call) -> Fit:
-        """Returns the owner of a running `fit`."""
+        """Returns the running `Fit` of a call, or a new one if that call has none."""
         fit = _running.get()
         return fit if fit is not None and fit._call is call else cls(call)
 
     @classmethod
     def of_callbacks(cls, callbacks: keras.callbacks.CallbackList) -> Fit:
-        """Returns the owner of the loop that calls a list of callbacks."""
+        """Returns the running `Fit` that calls these callbacks, or a new one if none does."""
         fit = _running.get()
         if fit is not None and fit._call.callbacks is callbacks:
             return fit
@@ -307,7 +309,10 @@ class Fit:
         preemption.exit(has_saved=bool(self._savers))
 
     def _synchronize_early(self) -> None:
-        """Leaves the script a model to save after Ctrl-C, which skips `after_last_step`."""
+        """Gives all ranks the same complete model after Ctrl-C, so that the script can save it.
+
+        `after_last_step` normally does that, but Ctrl-C skips it.
+        """
         wait_for_callbacks(self._call.callbacks)
         self._synchronize()
 
@@ -353,7 +358,11 @@ class Fit:
             callback_attributes.end(self._callbacks)
 
     def _learning_rate(self) -> LearningRate | None:
-        """Returns the product of this list's learning rate callbacks; None if it has none."""
+        """Returns the rate that this loop's learning rate callbacks set together.
+
+        Returns None if there are no such callbacks, or if an outer callback list is already running
+        their batch hooks.
+        """
         callbacks = self._call.callbacks
         rate = TrainingInfo(getattr(callbacks, "model", None)).learning_rate
         if rate is None or rate.is_in_hooks:  # lists may be nested

@@ -108,7 +108,10 @@ def data_position() -> tuple[object, object] | None:
 
 
 def rewind(position: tuple[Any, object] | None) -> bool:
-    """Rewinds the iterator to a `data_position`; False if that is None, or of an earlier epoch."""
+    """Rewinds the epoch's iterator to a result of `data_position`; returns whether it could.
+
+    It cannot if `position` is None, or belongs to an earlier iterator.
+    """
     if position is None or position[0] is not running_fit().epochs.iterator:
         return False
     position[0].seek(position[1])

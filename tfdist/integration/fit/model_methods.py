@@ -95,7 +95,7 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
 
 
 def _run(call: Call, method: Callable[[], object]) -> object:
-    """Runs any method but `fit`, and so perhaps one within a `fit`."""
+    """Runs a Keras method other than `fit`. The call may be nested in a `fit`, as validation is."""
     strategy = call.model.distribute_strategy
     with watching(call) as announce, contextlib.ExitStack() as stack:
         if call.method in ("evaluate", "predict") and is_ours(strategy):

@@ -68,9 +68,10 @@ def with_rampable_input(arguments: dict[str, object]) -> dict[str, object]:
 
 
 def repeats_a_shuffle(dataset: tf.data.Dataset) -> bool:
-    """Returns whether the order of a new iterator depends on how far the last one has read ahead.
+    """Returns whether a dataset has an endless `repeat` after a shuffle that reshuffles.
 
-    That differs between ranks, and a ramp needs a new iterator for each batch size.
+    The order of a new iterator then depends on how far the previous iterator has read ahead, which
+    differs between ranks. That matters because each change of batch size needs a new iterator.
     """
     return any(
         kind_of(source) == "repeat" and int(source._count) < 0 and reshuffles_of(source)
@@ -79,7 +80,11 @@ def repeats_a_shuffle(dataset: tf.data.Dataset) -> bool:
 
 
 def _without_repeat(node: Node) -> tf.data.Dataset | None:
-    """Returns one pass of such a dataset; None if its transformations cannot be reapplied."""
+    """Rebuilds a pipeline without the `repeat` that `repeats_a_shuffle` finds.
+
+    The result is one pass over the data, or None if a transformation cannot be reapplied. A
+    pipeline without such a `repeat` is returned unchanged.
+    """
     if not repeats_a_shuffle(node.dataset):
         return node.dataset
     inputs = list(map(_without_repeat, node.inputs))

@@ -57,7 +57,11 @@ def call_settings(call: Call) -> dict[str, Any]:
 
 
 def script_settings(call: Call) -> dict[str, Any]:
-    """Returns the settings that a resumed script must repeat: all but variables and epoch range."""
+    """Returns the settings that must stay the same when a script resumes from a checkpoint.
+
+    They are the `call_settings` without the variables, `epochs`, `initial_epoch`, and any settings
+    that a callback chooses.
+    """
     settings = call_settings(call)
     del settings["variables"]
     for name in ("epochs", "initial_epoch"):
@@ -77,11 +81,11 @@ def _without(config: object, names: Collection[str]) -> object:
 
 
 def lasting_settings(call: Call) -> dict[str, Any]:
-    """Returns the script's settings that also hold for a joining worker.
+    """Returns the `script_settings` that a joining worker must share with the running job.
 
-    That worker has skipped the calls that built models and changed learning rates.
-
-    A numeric learning rate arrives with the variables.
+    The worker has skipped the job's earlier calls, which may have built models and changed learning
+    rates, so what depends on those is left out. A numeric learning rate is sent to the worker with
+    the variables.
     """
     settings = script_settings(call)
     del settings["num_trainable_variables"]
@@ -116,7 +120,7 @@ def _arguments(call: Call) -> dict[str, object]:
 
 
 def _callbacks(call: Call) -> Sequence[keras.callbacks.Callback]:
-    """Returns the script's callbacks, without those that one of them has added."""
+    """Returns the script's callbacks, without the helpers that were added for them."""
     callbacks = call.arguments.get("callbacks")
     callbacks = getattr(callbacks, "callbacks", callbacks) or []
     if not isinstance(callbacks, list | tuple):

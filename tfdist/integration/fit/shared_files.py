@@ -27,7 +27,7 @@ def writing_once(
 ) -> Iterator[None]:
     """Chooses the writers of callbacks that are `FIRST_OF_HOST` or `FIRST_OF_JOB`.
 
-    `max_count` is the largest number of them on any rank. This is a collective.
+    `max_count` is the largest number of such callbacks on any rank. This is a collective.
     """
     patch_shared_files()
     paths = [hash_paths(callback) for callback in callbacks]
@@ -65,7 +65,10 @@ def _is_writer(callback: keras.callbacks.Callback) -> bool:
     },
 )
 def patch_shared_files(patch: Patch) -> None:
-    """Makes them follow the table of `file_writers.py`."""
+    """Makes Keras's callbacks write only on the ranks that `writing_once` has chosen.
+
+    It also lets several ranks create or delete the same folder at once.
+    """
     open_log = _CSV.on_train_begin
 
     @functools.wraps(open_log)

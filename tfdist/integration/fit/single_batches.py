@@ -12,7 +12,11 @@ from tfdist.step.global_batch.batch_sizes import BySize
 
 
 class _StepFunctions:
-    """Stands for the step function of shards, and calls another one for whole batches."""
+    """A step function that calls one of two others, depending on the running Keras method.
+
+    `of_batches` is for methods that pass a whole batch, such as `train_on_batch`. `of_shards` is
+    for all other methods, and also answers attribute lookups.
+    """
 
     def __init__(self, of_shards: Callable[..., object], of_batches: Callable[..., object]) -> None:
         self._of_shards = of_shards
@@ -28,10 +32,11 @@ class _StepFunctions:
 
 
 def making_two(make: Callable[..., object], name: str) -> Callable[..., object]:
-    """Wraps the method that creates the step function `name`, so that it creates two.
+    """Wraps the method that creates the step function `name`, so that it creates two functions.
 
-    Keras would use one trace for a whole batch, which the step has to shard, and for a dataset's
-    shard of the same shape. Only what is called is traced.
+    One is for whole batches, which the step has to shard, and the other for the shards of a
+    dataset. Keras would use one trace for both if their shapes are equal. Each function is traced
+    only if it is called.
     """
 
     @functools.wraps(make)

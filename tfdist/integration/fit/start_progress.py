@@ -22,7 +22,8 @@ _DEFAULT_DELAY_S = 10
 class StartProgress:
     """Logs the phase of a starting `fit` after a delay, and whenever the elapsed time has doubled.
 
-    A thread does so, since compiling is one long call into TensorFlow.
+    A separate thread logs, since the main thread may be in one long call into TensorFlow, such as
+    compiling.
     """
 
     def __init__(self, delay_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Shows each training step of a Keras model to the record of its variables."""
+"""Records which variables each training step of a Keras model uses."""
 
 from __future__ import annotations
 

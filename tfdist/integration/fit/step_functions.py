@@ -1,7 +1,8 @@
 """Keeps a model's step functions apart for inputs that are partitioned differently.
 
-A trace is reused for any shard of the same shape. If one rank did so after the kind of input had
-changed, while another traced again, they would run different collectives.
+TensorFlow reuses a trace for any shard of the same shape. After the kind of input has changed, one
+rank might reuse an old trace while another rank traces again. The two ranks would then run
+different collectives.
 """
 
 import contextlib
@@ -37,7 +38,10 @@ class _ModelInfo(Record):
 
 @contextlib.contextmanager
 def step_function_for(call: Call) -> Iterator[None]:
-    """Gives a Keras method the step function that was traced for its kind of input, or none."""
+    """Gives a Keras method the step function that was traced for its kind of input.
+
+    If there is no such function, the model's attribute is set to None, so that Keras creates one.
+    """
     model = call.model
     strategy = model.distribute_strategy
     name = _FUNCTIONS.get(call.method)

@@ -1,4 +1,4 @@
-"""Has Keras's epoch iterator report the points of its loop to `Fit`."""
+"""Makes Keras's epoch iterator call `Fit` before and after the steps of an epoch."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class StepHooks:
     _is_receiving = False
 
     def steps_left(self) -> int | None:
-        """Returns the steps of the epoch, from the current execution on; None if unknown."""
+        """Returns how many steps the epoch has left, counting the current ones; None if unknown."""
         raise NotImplementedError
 
     def execution(self) -> tuple[int, bool | None]:
@@ -82,7 +82,10 @@ class StepHooks:
             fit.after_step()
 
     def _receiving(self, steps: Iterator[_Step]) -> Iterator[_Step]:
-        """Tells input that rank 0 reads where the epoch ends."""
+        """Yields the steps, and tells the iterator before each how many the epoch has left.
+
+        Rank 0 reads this input for all ranks, and must not read ahead beyond the end of the epoch.
+        """
         for step in steps:
             self._is_receiving = True
             cast(RankIterator, self.iterator).expect(self.steps_left())
@@ -132,7 +135,10 @@ class StepHooks:
             raise
 
     def finish_steps(self) -> None:
-        """Reshuffles the data as after any epoch; Keras skips that if the last step has stopped."""
+        """Runs the end of Keras's loop over the steps, which reshuffles the data.
+
+        Keras leaves that out if `stop_training` was set in the epoch's last step.
+        """
         next(self._steps, None)
 
     def _training_call(self) -> Call | None:

@@ -11,7 +11,10 @@ from tfdist.integration.fit.hooks import CallbackTimer
 
 
 class HelperInfo(Record):
-    """A callback that tfdist adds to a `fit` on behalf of another, which gets its time."""
+    """What tfdist attaches to a helper callback that it adds on behalf of another callback.
+
+    The helper's time is counted as that of its `owner`.
+    """
 
     owner = Field[object](None)
 
@@ -22,10 +25,11 @@ def owner_of(callback: keras.callbacks.Callback) -> object:
 
 
 class TimedCallbacks(list["keras.callbacks.Callback"]):
-    """The list within a `CallbackList`, which reports how long a loop stays at each callback.
+    """A list of callbacks that tells timers how long a loop over it spends on each callback.
 
-    Keras runs every hook in such a loop. Wrappers would hide the callbacks' classes, and replaced
-    methods would be among the attributes that checkpoints save.
+    It replaces the list within a `CallbackList`, since Keras runs every hook in such a loop.
+    Wrapping the callbacks instead would hide their classes, and replacing their methods would add
+    attributes that checkpoints save.
     """
 
     def __init__(

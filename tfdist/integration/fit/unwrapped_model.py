@@ -45,9 +45,10 @@ def _warn_of_training_alone() -> None:
 
 
 def _is_shared(model: keras.Model) -> bool:
-    """Returns whether the model is distributed, or local on purpose.
+    """Returns whether a model is distributed, or was made local on purpose by our strategy.
 
-    On Keras 2, Horovod's optimizer all-reduces by itself.
+    On Keras 2, a model with Horovod's optimizer counts as distributed, since that optimizer
+    all-reduces by itself.
     """
     strategy = creation_strategy(model)
     if strategy is None:

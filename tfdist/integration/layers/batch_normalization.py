@@ -137,7 +137,7 @@ def _global_moments(inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | No
 
 
 def _batch_means(terms: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-    """Averages tensors of one shape over axis 0 together, so that they share a collective."""
+    """Averages tensors of one shape over axis 0, stacked so that one collective serves all."""
     means = replicated(tf.reduce_mean(tf.stack(terms, -1), 0, keepdims=True))
     return list(tf.unstack(means, len(terms), -1))
 
@@ -159,7 +159,10 @@ def _local_moments(inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | Non
 
 
 def _unfusing(fused: Callable[..., object]) -> Callable[..., object]:
-    """Spells out Keras 2's fused kernel where it is synchronized, so that it can be partitioned."""
+    """Wraps Keras 2's `fused_batch_norm`, to use plain operations where it is synchronized.
+
+    Unlike the fused kernel, those operations can be partitioned over the replicas.
+    """
     signature = inspect.signature(fused)
 
     @functools.wraps(fused)

@@ -108,7 +108,10 @@ def _is_in_step() -> bool:
 
 
 def _can_communicate() -> bool:
-    """Returns whether all replicas reach this point: not in a branch, loop or nested function."""
+    """Returns whether a collective can run here, because all replicas reach this point.
+
+    They may not inside a branch, a loop or a nested `tf.function`.
+    """
     if current_step().graph is tf.compat.v1.get_default_graph():
         return True
     step_context().refuse_unless_for_replicas(

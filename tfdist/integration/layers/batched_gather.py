@@ -60,7 +60,10 @@ def patch_batched_gather(patch: Patch) -> None:
 
 
 class _LocalScatter:
-    """Implements `spmd.markers.Callback`."""
+    """Scatters the gradient of a batched gather within each replica's shard.
+
+    It implements `spmd.markers.Callback`.
+    """
 
     has_effect = False
 

@@ -1,4 +1,7 @@
-"""Keeps functions of TensorFlow on shards that are per-sample by definition, but made of loops."""
+"""Lets TensorFlow functions that loop over samples, such as `tf.map_fn`, run on shards.
+
+These functions treat each sample alone by definition, but their loops hide that.
+"""
 
 import functools
 import inspect
@@ -51,9 +54,9 @@ def _on_shards(
 
 
 def _are_batches(tensors: list[tf.Tensor]) -> bool:
-    """Returns whether axis 0 seems to hold the samples.
+    """Returns whether axis 0 of the tensors seems to hold the samples.
 
-    A loop over time is sharded without help.
+    If axis 0 holds time steps instead, the loop over it needs no special handling to be sharded.
     """
     if not all(isinstance(tensor, tf.Tensor) and tensor.shape.rank for tensor in tensors):
         return False

@@ -36,7 +36,7 @@ _running: contextvars.ContextVar[tuple[_Call, ...]] = contextvars.ContextVar(
 
 
 class _ScopeInfo(Record):
-    """The purpose of a `StatelessScope`."""
+    """What tfdist attaches to a `StatelessScope`: whether it recomputes a forward pass."""
 
     is_recomputation = Field[bool](False)
 
@@ -100,7 +100,7 @@ class _Call:
         self._result: object = None
 
     def run(self) -> object:
-        """Returns the function's result, whose gradient recomputes it."""
+        """Calls the function and returns its result; the backward pass will call it again."""
         inputs = _differentiable_in(self._arguments)
         if not inputs:  # nothing would delay the recomputation until the backward pass
             return self._call([])
@@ -184,7 +184,10 @@ def _assigns_plain_variable(layer: object, version: int) -> bool:
 
 
 def _is_in_stateless_call() -> bool:
-    """Returns whether tensors stand in for the weights; a recomputation would not reach those."""
+    """Returns whether a `StatelessScope`, other than that of a recomputation, is active.
+
+    Tensors then stand in for the weights, and a later recomputation would not see those tensors.
+    """
     scope = keras_module("src.backend.common.stateless_scope").get_stateless_scope()
     return scope is not None and not _ScopeInfo(scope).is_recomputation
 
@@ -226,7 +229,10 @@ def _parts_of(leaf: object) -> list[object]:
 
 
 def _logits_of(leaf: object) -> object:
-    """Returns the input of a softmax or sigmoid, without which a crossentropy would be clipped."""
+    """Returns the logits that Keras has attached to the output of a softmax or sigmoid, or None.
+
+    Without the logits, a crossentropy would clip the probabilities.
+    """
     return getattr(leaf, "_keras_logits", None) if _is_differentiable(leaf) else None
 
 
@@ -255,7 +261,10 @@ def _with_differentiable(structure: _Structure, tensors: Sequence[tf.Tensor]) ->
 
 
 def _operations_since(version: int, outputs: Sequence[tf.Tensor]) -> set[tf.Operation]:
-    """Returns what some tensors depend on among the operations added after a graph's version."""
+    """Returns the operations on which `outputs` depend, among those added after `version`.
+
+    `version` is an earlier value of the current graph's `version`.
+    """
     graph = tf.compat.v1.get_default_graph()
     found: set[tf.Operation] = set()
     pending = [tensor.op for tensor in outputs if tf.is_symbolic_tensor(tensor)]
