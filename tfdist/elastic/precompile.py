@@ -24,9 +24,9 @@ def precompile(
     This is a collective: every rank must call it.
 
     Losing a rank changes the shapes of the shards. XLA compiles the step again for each shape,
-    which takes far longer than the rest of a recovery. Under `jit_compile="auto"` nothing is run
-    unless `JitInfo.may_precompile` is set, since the step may have fallen back to running Python
-    functions, which cannot be undone.
+    which takes far longer than the rest of a recovery. Under `jit_compile="auto"` nothing is
+    compiled in advance, since the step may have fallen back to running Python functions, which
+    cannot be undone.
     """
     group = runner.group
     world = runner.group.global_world
