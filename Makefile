@@ -79,7 +79,7 @@ docs: .venv/ready ## Build the documentation; warnings fail
 bench: .venv/tested .venv-gpu/tested .venv-hub/ready .venv-addons/tested .venv-peers/ready ## Run all benchmarks, several hours; those between test hosts need root
 	.venv/bin/python benchmarks/all.py
 
-bench-core: .venv/dev .venv-gpu/ready .venv-addons/tested .venv-peers/ready ## Run the core benchmarks, a few hours
+bench-core: .venv/dev .venv-gpu/ready .venv-addons/tested .venv-peers/ready ## Run the core benchmarks, over an hour
 	.venv/bin/python benchmarks/all.py --core
 
 bench-quick: .venv/tested ## Compare speed with a git revision, REVISION=HEAD by default; cases on test hosts need root

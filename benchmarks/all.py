@@ -1,6 +1,6 @@
 """Runs all benchmarks in sequence, and lists those that failed at the end.
 
-    make bench-core                                     the core set, a few hours
+    make bench-core                                     the core set, over an hour
     sudo make bench                                     all, several hours
     sudo .venv/bin/python benchmarks/all.py input       only these
 
