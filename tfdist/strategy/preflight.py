@@ -152,8 +152,7 @@ class Preflight:
     def _compare_input(self, dataset: tf.data.Dataset | None) -> None:
         """Has the next step compare the floats of a dataset that all ranks should have."""
         runner = self._runner
-        if tf.executing_eagerly():
-            runner.agreement.reread_refused()
+        runner.agreement.reread_refused()
         if dataset is None or is_per_rank(dataset) or runner.sync.has_client_data:
             return
         if runner.compares_values and tf.executing_eagerly():

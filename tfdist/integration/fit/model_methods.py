@@ -73,6 +73,8 @@ def _wrapped(method: Callable[..., object]) -> Callable[..., object]:
         if name in ("fit", "train_on_batch"):
             adopt_earlier_layers(self)
             check_distributed(self)
+        if name.endswith("_on_batch") and is_ours(strategy):  # they distribute no dataset
+            strategy.extended.runner.agreement.reread_refused()
         if name == "train_on_batch" and is_ours(strategy):
             strategy.preflight.before_train_on_batch(call)
         if bound.arguments.get("verbose") == "auto" and not getattr(strategy, "is_chief", True):

@@ -106,7 +106,7 @@ class AgreementChecker:
 
     def reread_refused(self) -> None:
         """Reads the outside variables of refused steps, which the script may have corrected."""
-        while self.refused:
+        while self.refused and tf.executing_eagerly():
             self.refused.pop().read()
 
     def add_dataset(self, dataset: tf.data.Dataset) -> None:
