@@ -226,8 +226,10 @@ class InputOrder:
         """Returns what decides the order of each rank's own data; empty if there is none."""
         data = self._call.epochs.distributed_dataset
         runner = runner_of(self._call.model.distribute_strategy)
+        # A single replica reads such a dataset like any other, so only `x` shows its policy.
+        is_own = isinstance(data, RankDataset) and (data.is_per_rank or is_per_rank(self._x))
         # Federated clients repeat their round if the ranks have changed.
-        if not (isinstance(data, RankDataset) and data.is_per_rank) or runner.sync.has_client_data:
+        if not is_own or runner.sync.has_client_data:
             return []
         dataset = self._x if self._kind is Kind.DATASET else data._source.undecoded
         own = {
