@@ -1,12 +1,14 @@
 """The wrapper that `tfdist run` starts around the script in each process.
 
-rank 0    the script writes to the terminal
-others    its last lines are reported if it fails; warnings that it waits for other ranks are shown
-          at once; it writes to the terminal once all lower ranks are lost
+An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, names the launcher, one of these
+modes, and the seconds that a signaled script has to exit:
 
-An optional first argument, --job=LAUNCHER,MODE,GRACE_PERIOD, selects the mode: "first" as above,
-"all" to show every rank's output, or "exec" to become the script, with a child as its supervisor.
-The command after it is encoded by `tfdist.cli.arguments`.
+first   Rank 0's script writes to the terminal. Another rank shows only its warnings about waiting,
+        and its last lines if it fails. It takes over the terminal once all lower ranks are lost.
+all     Every rank's output is shown.
+exec    This process is replaced by the script, and a forked child supervises the script.
+
+The script's command follows, and is encoded by `tfdist.cli.arguments`.
 """
 
 import collections

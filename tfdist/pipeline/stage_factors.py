@@ -102,7 +102,10 @@ class StageFactors:
         )
 
     def updating(self, stages: Mapping[int, Sums]) -> AbstractContextManager[None]:
-        """Returns the context in which the optimizer updates some stages."""
+        """Returns a context in which K-FAC takes its factors from the sums of `stages`.
+
+        Run the optimizer's update of those stages within it.
+        """
         layers = _ByLayer()
         owners = self._owners
         for index, terms in (item for stage in stages.values() for item in stage.layers.items()):

@@ -65,8 +65,9 @@ def _send(
 def _between_devices(source: tf.Variable, index: Index, group: ProcessGroup) -> tf.Tensor:
     """Broadcasts a chunk by an all-reduce to which the other ranks add zeros.
 
-    Each 32 bits travel as an integer in a float64. Adding the values themselves would change -0.0
-    and NaNs, and TensorFlow splits a bucket of integers on the host.
+    The chunk's bytes are read as 32-bit integers, and each is sent as a float64. Adding the values
+    themselves would change -0.0 and NaNs. An integer dtype would not stay on the GPU, since
+    TensorFlow splits an all-reduced buffer of integers on the host.
     """
     values = view_of(source)
     with tf.device(values.device):

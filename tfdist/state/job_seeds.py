@@ -68,9 +68,10 @@ def seeds_for_restart(stored: str) -> str:
 
 
 def has_other_draws(stored: str) -> bool:
-    """Returns whether NumPy has given the script other numbers than in an earlier run.
+    """Returns whether the script has drawn different random numbers than an earlier run.
 
-    `stored` holds the seeds of that run. The result is False if the script has seeded NumPy itself.
+    Only NumPy's global generator counts, and `stored` holds the seeds of that run. The result is
+    False if the script has seeded NumPy itself, or has not drawn from it yet.
     """
     if not stored or not _starts or _now("").is_numpy_seeded:
         return False

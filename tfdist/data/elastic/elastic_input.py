@@ -113,7 +113,10 @@ class _ElasticInput(BatchSource):
 
     @abc.abstractmethod
     def shards(self, element: tf.Tensor) -> Sequence[object]:
-        """Returns an element's shards for the current ranks, and records its fingerprint."""
+        """Returns this rank's shards of an element, divided among the job's current ranks.
+
+        It also notes the element's fingerprint, by which ranks check that they read the same data.
+        """
 
     @abc.abstractmethod
     def first_shards(self) -> Sequence[object]:

@@ -20,7 +20,10 @@ _WITH_SAMPLES = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
 
 
 class Delivery(NamedTuple):
-    """The shards of this rank's replicas; `is_even` if all shards of the batch have one size."""
+    """The shards of this rank's replicas.
+
+    `is_even` is True if all shards of the global batch, on all ranks, have the same size.
+    """
 
     shards: tuple[object, ...]
     is_even: bool
