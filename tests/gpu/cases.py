@@ -344,7 +344,9 @@ CASES = {
         uses_host=True,
     ),
     "federated": between_hosts(
-        lambda tfdist: {"sync": tfdist.sync.FederatedAveraging(proximal=0.5)}, ("1x2", "2x1", "2x2")
+        # Every case gives all ranks the same arrays, which clients may have only on purpose.
+        lambda tfdist: {"sync": tfdist.sync.FederatedAveraging(proximal=0.5), "check_input": "off"},
+        ("1x2", "2x1", "2x2"),
     ),
     "local_sgd_sharded": between_hosts(
         lambda tfdist: {"sync": tfdist.sync.LocalSGD(2, scope="hosts"), "shard_optimizer": "hosts"},
