@@ -21,6 +21,8 @@ ALLOWED_WARNINGS: tuple[tuple[str, type[Warning]], ...] = (
     (r"In the future .np\.object. will be defined", FutureWarning),  # Keras and NumPy
     # TensorFlow and NumPy 2.
     (r"__array__ implementation doesn't accept a copy keyword", DeprecationWarning),
+    # `tf.make_ndarray` of a half-precision constant, and NumPy 2.5.
+    (r"Setting the dtype on a NumPy array has been deprecated", DeprecationWarning),
     (r"\s*TensorFlow Addons .TFA. has ended development", UserWarning),
     (r"non-integer arguments to randrange", DeprecationWarning),  # Keras 2 and Python
     # AutoGraph and Python 3.13 or later.
