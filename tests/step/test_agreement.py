@@ -123,7 +123,7 @@ def test_floats_beside_integer_labels_are_compared_up_to_rounding():
         evaluate(sliced(np.where(LABELS == 13, FEATURES + rank, FEATURES)))
     with is_refused("2 on rank 0, 3 on rank 1"):
         evaluate(sliced(FEATURES).map(lambda x, y: (x * (2 + rank), y)))
-    with pytest.raises(UnsupportedError, match="samples that rank 0's lacks"):
+    with pytest.raises(UnsupportedError, match="none of another rank's first samples"):
         evaluate(generated(FEATURES + 2 * rank))
 
     run = checker.StepComparison.run

@@ -114,13 +114,16 @@ def _is_irregular(values: np.ndarray) -> bool:
     """Returns whether a sequence is neither constant, sorted nor periodic.
 
     Sorted or periodic labels prove nothing, since they can be the same in each part of a split.
+    So can a counter, such as that of `enumerate`.
     """
     distinct, numbers = np.unique(values, axis=0, return_inverse=True)
     numbers = numbers.ravel()
-    is_sorted = np.count_nonzero(np.diff(numbers)) < len(distinct) < len(numbers)
+    changes = np.diff(numbers)
+    is_grouped = np.count_nonzero(changes) < len(distinct) < len(numbers)
+    is_sorted = is_grouped or (changes >= 0).all() or (changes <= 0).all()
     periods = range(1, len(numbers) // 2 + 1)
     is_periodic = any(np.array_equal(numbers[step:], numbers[:-step]) for step in periods)
-    return len(distinct) > 1 and not is_sorted and not is_periodic
+    return not is_sorted and not is_periodic
 
 
 def samples_of(batch: object) -> np.ndarray:
