@@ -26,7 +26,7 @@ PARTS = $(ALL_PARTS)
 STACKS = current python horovod oldest pair addons hub next
 GPU_STACKS = current pair
 SOAKS = asynchronous checkpoint elastic epochs equality extensions features gpu idle input rates resume stacks sweeps
-SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained site
+SYSTEM_TESTS = install pythons image gpu-image newcomer scenario ray spark slurm torch loaders trackers gcs pretrained manual site
 # Set these on the command line. The environment is ignored, since it often has a NAME of its own.
 STACK = current
 TF = 2.19
@@ -60,7 +60,7 @@ test-all: ## Run all tests but the sweeps, resuming after those that passed; PAR
 test-gpu: ## Test on this machine's GPUs, or else on emulated ones; CASES="lstm or selftest" selects; STACK=pair TF=2.19 KERAS=3.10 runs the smoke cases on those versions
 	@$(MAKE) gpu-$(call choice,STACK,$(GPU_STACKS))
 
-test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained or site
+test-system: ## Run a system test; NAME=install, pythons, image, gpu-image, newcomer, scenario, ray, spark, slurm, torch, loaders, trackers, gcs, pretrained, manual or site
 	@$(MAKE) system-$(call choice,NAME,$(SYSTEM_TESTS))
 
 soak: ## Run a long test; KIND=checkpoint (default), asynchronous, elastic, epochs, equality, extensions, features, idle, input, rates, resume, stacks, sweeps, or gpu with STACK and CASES as for test-gpu
@@ -198,6 +198,9 @@ system-gcs: .venv/dev
 
 system-pretrained: .venv-hub/ready
 	.venv-hub/bin/python -m pytest -q tests/hub/pretrained.py -k "$(CASES)"
+
+system-manual: .venv/dev
+	$(ALLOCATOR) .venv/bin/$(PYTEST) tests/compat/released_manual.py
 
 system-site: docs
 	.venv/bin/python -m pip install --quiet playwright
