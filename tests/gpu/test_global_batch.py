@@ -1,5 +1,6 @@
 """Steps that depend on the global batch give one process's values on GPUs."""
 
+import keras
 import numpy as np
 import pytest
 import tensorflow as tf
@@ -14,6 +15,7 @@ from tests.support.step.global_batch.custom_steps import check_masked_dataset
 from tests.support.step.global_batch.data_parallel import decorate, train
 from tests.support.step.global_batch.initializers import check_created_variable
 from tests.support.steps import assert_as_one_process, reports_of, X
+from tests.support.training import dense
 
 
 def check_on_rank(layout, skipped_half):
@@ -34,6 +36,27 @@ def test_masks_stay_on_shards():
 
 def test_a_step_may_create_a_variable():
     on_gpus(layout_of("2x2"), check_created_variable)
+
+
+def fit_with_short_last_batch():
+    """The shards of the full batch are equal, so that their statistics are the global ones."""
+    x = np.random.default_rng(0).normal(size=(35, 3, 2)).astype("float32")
+    x = np.concatenate([x[:32], x])
+    layers = [dense(2, 1), keras.layers.BatchNormalization(momentum=0.5), dense(2, 2)]
+    model = keras.Sequential([keras.Input((3, 2)), *layers])
+    model.compile(keras.optimizers.SGD(0.05), "mse")
+    model.fit(x, x, 64, epochs=2, shuffle=False, verbose=0)
+    return dict(enumerate(model.get_weights()))
+
+
+def check_short_last_batch():
+    strategy = tfdist.HierarchicalStrategy()
+    assert_as_one_process(strategy, "short last batch on GPUs", fit_with_short_last_batch)
+
+
+@pytest.mark.parametrize("layout", [layout_of("1x2"), layout_of("2x1")], ids=str)
+def test_batch_normalization_of_a_short_last_batch(layout):
+    on_gpus(layout, check_short_last_batch)
 
 
 def descend_through_python():

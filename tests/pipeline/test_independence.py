@@ -1,10 +1,14 @@
 """A pipeline refuses layers that look across the batch."""
 
 import keras
+import numpy as np
 import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tfdist._compat.keras_version import KERAS_3
 from tfdist.errors import UnsupportedStepError
 from tfdist.pipeline import PipelineModel
 
@@ -61,6 +65,50 @@ def test_layers_that_look_across_the_batch(layers, is_refused):
             train(plain)
     else:
         assert train(plain) == [0]
+
+
+def normalizing(devices, microbatches):
+    layers = [keras.Input((2,)), L.Dense(2), L.BatchNormalization(), L.Dense(1)]
+    model = PipelineModel(keras.Sequential(layers), devices, "gpipe", microbatches, "parameters")
+    model.compile("sgd", "mse")
+    return model
+
+
+MIXED = np.random.default_rng(0).normal(size=(64, 2)).astype("float32")
+GROUPED = MIXED + np.repeat([[0], [10]], 32, 0).astype("float32")
+
+
+def assert_only_unlike_halves_are_refused(model):
+    assert model.fit(MIXED, MIXED[:, :1], 64, shuffle=False, verbose=0).epoch == [0]
+    with refused(UnsupportedStepError, samples=32):
+        model.fit(GROUPED, MIXED[:, :1], 64, shuffle=False, verbose=0)
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+def test_unlike_microbatches_must_be_accepted():
+    assert_only_unlike_halves_are_refused(normalizing(1, 2))
+    with refused(UnsupportedStepError, samples=32):
+        normalizing(1, 2).train_on_batch(GROUPED, MIXED[:, :1])
+    with tfdist.HierarchicalStrategy(pipelined=True, sync_batch_norm=False).scope():
+        assert normalizing(1, 2).fit(GROUPED, MIXED[:, :1], 64, shuffle=False, verbose=0).epoch
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_all_ranks_refuse_unlike_microbatches():
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        assert_only_unlike_halves_are_refused(normalizing(None, 1))
+    with tfdist.HierarchicalStrategy(pipelined=2).scope():
+        assert_only_unlike_halves_are_refused(normalizing(None, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(Layout(2, 1, "tensorflow", most=2))
+def test_an_elastic_job_refuses_unlike_microbatches():
+    with tfdist.HierarchicalStrategy(pipelined=True, elastic=True).scope():
+        assert_only_unlike_halves_are_refused(normalizing(None, 1))
 
 
 def test_an_activation_that_looks_across_the_batch():

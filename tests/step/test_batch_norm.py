@@ -1,5 +1,6 @@
 """By default, batch normalization uses the global batch unless shards are large and alike."""
 
+import functools
 from unittest import mock
 
 import keras
@@ -10,6 +11,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.references import plain_reference
 from tests.support.steps import assert_as_one_process
 from tests.support.training import dense
 from tfdist._compat.keras_version import KERAS_3
@@ -155,6 +157,137 @@ def test_a_sync_policy_refuses_small_or_unlike_shards_unless_they_are_accepted()
     with tfdist.HierarchicalStrategy(sync=tfdist.sync.LocalSGD(2), sync_batch_norm=False).scope():
         assert train(X[:8], 4)
         assert train(GROUPED, 64)
+
+
+def identical_shards(*last):
+    """Two batches whose shards have the statistics of the whole, and then the samples `last`."""
+    rows = [*np.tile(np.arange(32), 2), *np.tile(np.arange(32, 64), 2), *last]
+    return X[rows], Y[rows]
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_a_short_last_batch_uses_the_global_batch():
+    def fit(last, *first, **compiled):
+        model = build(*first, **compiled)
+        x, y = identical_shards(*range(64, 64 + last))
+        data = tf.data.Dataset.from_tensor_slices((x, y)).batch(64)
+        arguments = {"x": data} if first else {"x": x, "y": y, "batch_size": 64}
+        losses = model.fit(**arguments, epochs=2, shuffle=False, verbose=0).history["loss"]
+        return dict(enumerate([*model.get_weights(), losses]))
+
+    strategy = tfdist.HierarchicalStrategy()
+    # Of 63 samples, one replica gets as many as of a full batch.
+    assert_as_one_process(strategy, "last of 63", lambda: fit(63))
+    assert_as_one_process(strategy, "last of 1", lambda: fit(1, jit_compile=True))
+    assert_as_one_process(strategy, "last of 3, eager", lambda: fit(3, run_eagerly=True))
+    assert_as_one_process(strategy, "last of 5, custom", lambda: fit(5, L.Lambda(tf.tanh)))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(1, 2))
+def test_only_a_short_last_batch_is_traced_with_global_statistics():
+    runner = tfdist.distribute().extended.runner
+
+    def traces(samples):
+        seen = []
+        model = build()
+        run = runner.run
+
+        def recording(*args, **kwargs):
+            seen.append(runner.batch_norm.in_short_step)
+            return run(*args, **kwargs)
+
+        with mock.patch.object(runner, "run", recording):
+            model.fit(X[:samples], Y[:samples], 64, epochs=2, verbose=0)
+        assert mode_of(model) == "direct"
+        return seen
+
+    full = traces(128)
+    assert not any(full)
+    assert traces(70) == [*full, True]
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_hand_written_step_uses_the_global_batch():
+    strategy = tfdist.HierarchicalStrategy()
+    with strategy.scope():
+        layer = L.BatchNormalization(momentum=0.0)
+        layer.build(X.shape)
+        outputs = tfdist.data_parallel(lambda x: layer(x, training=True))(tf.constant(GROUPED[:64]))
+    mean, variance = GROUPED[:64].mean((0, 1)), GROUPED[:64].var((0, 1))
+    expected = (GROUPED[:64] - mean) / np.sqrt(variance + layer.epsilon)
+    np.testing.assert_allclose(outputs, expected, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"))
+def test_masked_statistics_are_synchronized_in_a_step_on_shards():
+    masked = np.where(np.random.default_rng(1).uniform(size=(13, 3, 1)) < 0.3, 0, X[:13])
+    masked[:, 0] = X[:13, 0]
+
+    def fit(synchronized):
+        normalization = L.BatchNormalization(momentum=0.5, synchronized=synchronized)
+        layers = [L.Masking(), dense(2, 1), normalization, L.GlobalAveragePooling1D(), dense(1, 2)]
+        model = keras.Sequential([keras.Input((3, 2)), *layers])
+        model.compile(keras.optimizers.SGD(0.05), "mse")
+        model.fit(masked, Y[:13], 6, shuffle=False, verbose=0)
+        return dict(enumerate(model.get_weights()))
+
+    for synchronized in (True, False):
+        options = {"sync_batch_norm": False} if synchronized else {"partition_steps": False}
+        strategy = tfdist.HierarchicalStrategy(**options)
+        assert_as_one_process(strategy, "masked on shards", functools.partial(fit, synchronized))
+
+
+CHURNING = Layout(2, 1, "tensorflow", lost=(1,), most=3)
+
+
+def train_elastic(x, *callbacks):
+    """Trains on batches that give 32 samples to each of three ranks."""
+    model = build()
+    rows = np.arange(5 * 96) % len(x)
+    model.fit(x[rows], Y[rows], 96, epochs=4, shuffle=False, verbose=0, callbacks=list(callbacks))
+    return model.get_weights()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(CHURNING)
+def test_an_elastic_job_uses_the_global_batch():
+    from tests.support.elastic.features import assert_close, Churn, distribute
+
+    expected = plain_reference("grouped, elastic", lambda: train_elastic(GROUPED))
+    keras.backend.clear_session()
+    distribute()
+    assert_close(train_elastic(GROUPED, Churn()), expected, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(Layout(2, 1, "tensorflow", most=2))
+def test_a_sync_policy_in_an_elastic_job_refuses_unlike_shards():
+    tfdist.distribute(sync=tfdist.sync.LocalSGD(2))
+    assert train(X, 64)
+    with refused(UnsupportedStepError, samples=32):
+        train(GROUPED, 64)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="elastic training needs Keras 3")
+@on_ranks(CHURNING)
+def test_a_worker_that_joins_local_steps_examines_no_batch():
+    from tests.support.elastic.features import Churn, distribute
+
+    group = distribute(sync=tfdist.sync.LocalSGD(2)).extended.group
+    kernel = train_elastic(X, Churn())[-2]
+    assert (group.all_gather_stacked(kernel) == kernel).all()
 
 
 def summaries(shards, *arrays):

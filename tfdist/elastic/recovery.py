@@ -288,8 +288,7 @@ class ElasticRecovery(ScriptProgress):
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
-        has_other_statistics = self._runner.batch_norm.has_changed()
-        if self._residuals.reconfigure() or self._group.has_constants or has_other_statistics:
+        if self._residuals.reconfigure() or self._group.has_constants:
             self.num_retraces += 1
         self._group.has_constants = False
         if self._planner is not None:

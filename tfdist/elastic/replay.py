@@ -54,13 +54,36 @@ class ReplayableStep:
         count = steps_of_execution()[0] if is_pipeline else self._model.steps_per_execution
         # A list can be read again, and Keras runs it eagerly; Keras 3.15 would hand an iterator to
         # a `tf.function`.
-        batches = data if isinstance(data, list | tuple) else list(itertools.islice(data, count))
+        batches = list(data if isinstance(data, list | tuple) else itertools.islice(data, count))
+        if trains:
+            self._examine_first(batches, is_pipeline=is_pipeline)
         result = self._recovery.run_step(
             lambda: self._step(batches, is_pipeline=is_pipeline), self._model, trains=trains
         )
         if isinstance(result, str) and result == _END_OF_DATA:
             raise StopIteration
         return result
+
+    def _examine_first(self, batches: list[object], *, is_pipeline: bool) -> None:
+        """Refuses a first batch whose shards would spoil batch normalization.
+
+        That is a collective, so it precedes the first step, in which workers may join.
+        """
+        runner = runner_of(self._model.distribute_strategy)
+        world = runner.group.global_world
+
+        def shards() -> Sequence[object]:
+            batches[:] = received(batches)
+            if not batches:
+                return []
+            if isinstance(batches[0], PendingBatch):
+                return batches[0].shards()
+            return [take_shard(batches[0], replica, world.num_replicas) for replica in world.parts]
+
+        if is_pipeline:
+            self._model.tfdist_check_mixing(shards)
+        elif runner.batch_norm.awaits_batch:
+            runner.batch_norm.observe(shards())
 
     def _step(self, batches: Sequence[object], *, is_pipeline: bool) -> object:
         if not batches:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import tensorflow as tf
 from tensorflow.python.distribute import distribute_lib
 
+from tfdist._compat.calls import current_call
 from tfdist._compat.keras_version import keras
+from tfdist.attached import Field, Record
+from tfdist.data.batches import take_shard
 from tfdist.errors import UnsupportedStepError
 from tfdist.spmd.independence import for_any_batch_size
 from tfdist.spmd.rules.keras_layers import is_per_sample_model
@@ -18,6 +21,12 @@ from tfdist.step.layer_independence import why_samples_are_combined, without_bat
 from tfdist.step.runner import runner_of
 
 _log = logging.getLogger(__name__)
+
+
+class _MixingInfo(Record):
+    """Of a `fit`, or of a model for all its calls of `train_on_batch`."""
+
+    is_examined = Field[bool](False)
 
 
 def check_batch_norm(model: keras.Model, samples: int) -> None:
@@ -30,6 +39,38 @@ def check_batch_norm(model: keras.Model, samples: int) -> None:
     layers = [layer.name for layer in batch_norm_layers(model)]
     if layers and samples < MIN_SAMPLES:
         raise small_shards_error(layers, samples, "a pipeline")
+
+
+def check_mixing(
+    model: keras.Model, microbatches: int, read: Callable[[], Sequence[object]]
+) -> None:
+    """Refuses to normalize unlike microbatches of the first batch; does nothing for later ones.
+
+    For that batch this is a collective: every rank must call it.
+
+    Args:
+        model: The pipeline.
+        microbatches: How many of them a pipeline makes of its shard.
+        read: Returns a list with this pipeline's shard, or an empty one if another rank has it.
+    """
+    call = current_call()
+    info = _MixingInfo(call if call is not None and call.method == "fit" else model)
+    if info.is_examined:
+        return
+    info.is_examined = True
+    runner = runner_of(model.distribute_strategy)
+    is_auto = runner.options.sync_batch_norm == runner.options.loss_reduction == "auto"
+    # Clients do not step together, and a worker that joins has missed the first batch.
+    if not is_auto or runner.sync.has_client_data or runner.group.is_joining:
+        return
+    layers = [
+        layer.name
+        for layer in batch_norm_layers(model.model)
+        if microbatches > 1 or not layer.synchronized
+    ]
+    if layers:
+        parts = [take_shard(one, k, microbatches) for one in read() for k in range(microbatches)]
+        runner.batch_norm.check_microbatches(layers, parts, microbatches)
 
 
 def why_batches_stay_whole(model: keras.Model) -> str:

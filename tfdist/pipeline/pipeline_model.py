@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.behavior import keras_behavior
-from tfdist._compat.calls import current_call
+from tfdist._compat.calls import current_call, passes_whole_batch
 from tfdist._compat.keras_version import keras
 from tfdist._compat.models.graph import inputs_of, outputs_like
 from tfdist._compat.models.metrics import build_metrics
@@ -22,7 +23,7 @@ from tfdist.cluster.devices import default_devices, stage_devices
 from tfdist.cluster.notice import notice
 from tfdist.comm.process_group import group_of
 from tfdist.compatibility import check_compatible, Feature, Features
-from tfdist.data.batches import count_samples
+from tfdist.data.batches import count_samples, take_shard
 from tfdist.errors import InvalidArgumentError, UnsupportedError
 from tfdist.integration.fit import jit_compile
 from tfdist.integration.fit.model_methods import patch_model_methods
@@ -35,6 +36,7 @@ from tfdist.pipeline.evaluation import find_sums, may_split_sums, scale_eager_su
 from tfdist.pipeline.feeding import BatchReader
 from tfdist.pipeline.independence import (
     check_batch_norm,
+    check_mixing,
     refuse_split_batches,
     why_batches_stay_whole,
 )
@@ -453,11 +455,34 @@ class PipelineModel(keras.Model):
                 tf.get_logger().setLevel(level)
         return self._hidden.runner
 
+    @property
+    def _num_microbatches(self) -> int:
+        return self.microbatches if self.schedule in PLANS else self.async_microbatches
+
+    def tfdist_check_mixing(self, read: Callable[[], Sequence[object]]) -> None:
+        """Calls `check_mixing`. An elastic job does so itself, before workers can join."""
+        check_mixing(self, self._num_microbatches, read)
+
+    def _shard_to_examine(self, batch: Batch) -> list[Batch]:
+        """Returns this pipeline's shard of a batch, unless another rank passes the same samples."""
+        batch = tf.nest.map_structure(  # `train_on_batch` passes the script's arrays
+            lambda part: tf.convert_to_tensor(part) if isinstance(part, np.ndarray) else part, batch
+        )
+        owners = self._hidden.owners
+        if owners is None:
+            is_copy = passes_whole_batch(current_call()) and group_of(self.distribute_strategy).rank
+            return [] if is_copy else [batch]
+        if owners.group_rank:
+            return []
+        if self._hidden.reader.has_own_data:
+            return [batch]
+        return [take_shard(batch, owners.pipeline, len(owners.pipelines))]
+
     def _check_splitting(self, batch: Batch) -> None:
         """Refuses what would train differently on the parts into which a batch is split."""
         strategy = self.distribute_strategy
         runner = runner_of(strategy)
-        microbatches = self.microbatches if self.schedule in PLANS else self.async_microbatches
+        microbatches = self._num_microbatches
         pipelines = int(strategy.num_replicas_in_sync)
         if microbatches == pipelines == 1:
             return
@@ -465,6 +490,8 @@ class PipelineModel(keras.Model):
             refuse_split_batches(strategy, self._hidden.batch_dependence)
         if runner.options.sync_batch_norm != "auto" or runner.options.loss_reduction != "auto":
             return
+        if self._hidden.owners is not None:  # the ranks of one pipeline share its samples
+            pipelines = len(self._hidden.owners.pipelines)
         call = current_call()
         size = None if call is None or runner.sync.has_client_data else global_size(call)
         if size is None:
@@ -473,6 +500,8 @@ class PipelineModel(keras.Model):
                 pipelines = 1  # the batch is this pipeline's alone
         if pipelines * microbatches > 1:
             check_batch_norm(self.model, size // (pipelines * microbatches))
+        if not runner.group.global_world.is_elastic:
+            self.tfdist_check_mixing(lambda: self._shard_to_examine(batch))
 
     def _create_runner(self, batch: Batch) -> None:
         # Keras reads them before the first minibatch reaches the last stage.

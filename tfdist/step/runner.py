@@ -187,7 +187,7 @@ class StepRunner:
 
             # Partition the batch, and with it the step.
             shards, sizes = self._shard(batch, is_global=is_global)
-            step.syncs_batch_norm = self._syncs_batch_norm(call, facts.caller, sizes)
+            step.syncs_batch_norm = self._syncs_batch_norm(call, facts.caller)
             execution = StepExecution(
                 self, step, facts, decision, fn, (shards, kwargs), replicas, sizes
             )
@@ -251,17 +251,15 @@ class StepRunner:
             self.context.step = None
             group.in_local_step = False
 
-    def _syncs_batch_norm(
-        self, call: Call | None, caller: Caller, sizes: Sequence[int] | None
-    ) -> bool:
+    def _syncs_batch_norm(self, call: Call | None, caller: Caller) -> bool:
         if caller is Caller.DATA_PARALLEL:
-            return self.batch_norm.synchronizes_batch(sizes)
+            return self.batch_norm.synchronizes_data_parallel
         if call is None or caller is Caller.SCRIPT or self.group.in_local_step:
             return self.batch_norm.synchronizes(None)
         synchronizes = self.batch_norm.synchronizes(call)
         if is_training(call):
             self.batch_norm.record_trace(call, synchronizes=synchronizes)
-        return synchronizes
+        return synchronizes or self.batch_norm.in_short_step
 
     def _facts(self, call: Call | None, *, is_global: bool) -> Facts:
         if call is None:

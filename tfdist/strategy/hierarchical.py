@@ -100,7 +100,8 @@ class HierarchicalStrategy(tf.distribute.MultiWorkerMirroredStrategy):
         sync_batch_norm: Whether every batch normalization, also in a loaded model, uses the
             statistics of the global batch. It costs two small all-reduces for each layer and step.
             Defaults to `"auto"`: the global statistics are used unless each replica has 32 samples
-            or more, and the replicas' samples are alike. `train_on_batch` always uses them.
+            or more, and the replicas' samples are alike. `train_on_batch`, `data_parallel` and
+            elastic jobs always use them.
         global_randomness: Whether dropout and other seeded random operations draw what one process
             draws. Each replica then generates the numbers of the global batch, and keeps its shard.
             Defaults to `False`: each replica has a stream of its own.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Hashable
 
 import tensorflow as tf
@@ -10,6 +11,7 @@ from tfdist._compat.keras_version import keras
 from tfdist.comm.process_group import is_ours
 from tfdist.data.elastic.local_shards import AnyBatchSize
 from tfdist.integration.fit.jit_compile import StepFunction, with_fallback
+from tfdist.step.batch_norm.choice import BatchNormChoice
 from tfdist.step.global_batch.batch_sizes import BySize
 from tfdist.step.runner import runner_of
 
@@ -79,25 +81,50 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
     return None if None in inner else (type(batch).__qualname__, keys, inner)
 
 
+def _with_short_step(
+    step: StepFunction, create: Callable[[], StepFunction], batch_norm: BatchNormChoice
+) -> StepFunction:
+    """Runs an epoch's short last batch by a second function, which `create` makes when needed.
+
+    One function would choose its trace by the shape of a shard, and so differently on each rank.
+    """
+    short_step = functools.cache(create)
+
+    def call(batch: object) -> object:
+        if not batch_norm.is_short(batch):
+            return step(batch)
+        with batch_norm.short_step():
+            return short_step()(batch)
+
+    return call
+
+
 def calling_directly(wrap: Callable[..., StepFunction]) -> Callable[..., StepFunction]:
     """Wraps `wrap`, Keras's wrapper of a step function, so that steps use `DirectCalls`."""
 
     def wrap_directly(
         self: keras.Model, step: tf.types.experimental.PolymorphicFunction
     ) -> StepFunction:
-        if not is_ours(self.distribute_strategy) or not hasattr(step, "get_concrete_function"):
+        if not is_ours(self.distribute_strategy):
             return wrap(self, step)
+        runner = runner_of(self.distribute_strategy)
+        if not hasattr(step, "get_concrete_function"):
+            eager = wrap(self, step)
+            return _with_short_step(eager, lambda: eager, runner.batch_norm)
 
         def retraced() -> StepFunction:
             traced = tf.function(step.python_function, reduce_retracing=True)
             return DirectCalls(traced, wrap(self, traced))
 
-        context = runner_of(self.distribute_strategy).context
-
         def by_size(function: StepFunction) -> StepFunction:
-            return BySize(function, retraced, context.group)
+            return BySize(function, retraced, runner.group)
 
-        first = by_size(DirectCalls(step, wrap(self, step)))
-        return with_fallback(first, lambda: by_size(retraced()), context)
+        def for_all_batches(function: StepFunction) -> StepFunction:
+            return _with_short_step(
+                by_size(function), lambda: by_size(retraced()), runner.batch_norm
+            )
+
+        first = for_all_batches(DirectCalls(step, wrap(self, step)))
+        return with_fallback(first, lambda: for_all_batches(retraced()), runner.context)
 
     return wrap_directly

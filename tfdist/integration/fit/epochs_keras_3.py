@@ -81,6 +81,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
         self.iterator: object = None  # of the dataset, from the first step on
         self._first = 0
         self._last = 0
+        self._length: int | None = None
         self._start: TrainingPosition | None = None
         self._order = BatchOrder(is_split=isinstance(arguments.get("x"), SplitPyDataset))
         self._is_reading = False
@@ -105,6 +106,12 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     def steps_left(self) -> int | None:
         steps = self.steps_per_epoch or self.data_adapter.num_batches
         return steps - self._first if steps else None
+
+    def is_last_step(self) -> bool:
+        """Returns whether the step that runs is known to be the epoch's last."""
+        if self._length is None:  # once in each epoch, since asking a dataset takes time
+            self._length = self.steps_per_epoch or self.data_adapter.num_batches or 0
+        return self._first + 1 == self._length
 
     def set_steps(self, steps: int | None) -> None:
         """Sets the number of steps of the epoch that begins; None if unknown."""
@@ -197,6 +204,7 @@ class Epochs(StepHooks, trainer.TFEpochIterator):
     def _enumerate_iterator(self) -> Iterator[_Execution]:
         call = current_call()
         self._is_reading = False
+        self._length = None
         wrap_steps = runner_of(call.model.distribute_strategy).recovery.wrap_steps if call else None
         if isinstance(self.data_adapter, PyDatasetAdapter) and self.data_adapter.shuffle:
             self._order.install()

@@ -35,7 +35,11 @@ def patch_batch_normalization(patch: Patch) -> None:
     def keras_3_moments(self: keras.layers.Layer, inputs: tf.Tensor, mask: tf.Tensor) -> Moments:
         axes = list(range(len(inputs.shape)))
         del axes[self.axis]
-        if not is_tracing_globally() or 0 not in axes:
+        # On replicas, Keras does not synchronize masked statistics. Its other synchronized ones
+        # cancel in float32, which is left only to a layer that has asked for them itself.
+        is_synchronized = self.synchronized and in_replica()
+        is_replaced = is_synchronized and (mask is not None or step_context().syncs_batch_norm)
+        if not (is_tracing_globally() or is_replaced) or 0 not in axes:
             return original(self, inputs, mask)
         return _moments(self, inputs, axes, mask, keep_dims=False)
 
@@ -101,7 +105,7 @@ def _moments(
     *,
     keep_dims: bool,
 ) -> Moments:
-    """Returns a layer's mean and variance within the global trace."""
+    """Returns a layer's mean and variance within the global trace, or synchronized ones."""
     compute = _local_moments if _is_per_replica(layer) else _global_moments
     mean, variance = compute(inputs, axes, mask)
     if keep_dims:
@@ -124,21 +128,34 @@ def _global_moments(inputs: tf.Tensor, axes: Sequence[int], mask: tf.Tensor | No
         square = (
             tf.square(mean) if variance is None else tf.square(mean) + tf.cast(variance, tf.float64)
         )
-        mean, square = _batch_means([mean, square])
+        mean, square = _batch_means([mean, square], inputs)
     else:
         weights = tf.cast(tf.cast(mask, tf.bool)[..., None], tf.float64)
         values = tf.math.multiply_no_nan(tf.cast(inputs, tf.float64), weights)
         terms = [values, tf.square(values), tf.raw_ops.OnesLike(x=values) * weights]
-        *sums, count = _batch_means([tf.reduce_mean(term, inner, keepdims=True) for term in terms])
+        terms = [tf.reduce_mean(term, inner, keepdims=True) for term in terms]
+        *sums, count = _batch_means(terms, inputs)
         mean, square = (tf.math.divide_no_nan(total, count) for total in sums)
     variance = square - tf.square(mean)
     variance -= tf.stop_gradient(tf.minimum(variance, 0))  # rounding may leave it negative
     return tf.cast(mean, inputs.dtype), tf.cast(variance, inputs.dtype)
 
 
-def _batch_means(terms: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-    """Averages tensors of one shape over axis 0, stacked so that one collective serves all."""
-    means = replicated(tf.reduce_mean(tf.stack(terms, -1), 0, keepdims=True))
+def _batch_means(terms: Sequence[tf.Tensor], inputs: tf.Tensor) -> list[tf.Tensor]:
+    """Averages tensors of one shape over the global batch, stacked so one collective serves all.
+
+    Each has a row for each sample of `inputs`.
+    """
+    if is_tracing_globally():
+        means = replicated(tf.reduce_mean(tf.stack(terms, -1), 0, keepdims=True))
+    else:
+        sums = tf.reduce_sum(tf.stack([*terms, tf.ones_like(terms[0])], -1), 0, keepdims=True)
+        # With per-rank data, the samples of replicas may differ in length.
+        size = inputs.shape[1:].num_elements() or tf.reduce_prod(tf.shape(inputs)[1:])
+        sums = tf.distribute.get_replica_context().all_reduce(
+            "SUM", sums * tf.cast(size, sums.dtype)
+        )
+        means = tf.math.divide_no_nan(sums[..., :-1], sums[..., -1:])
     return list(tf.unstack(means, len(terms), -1))
 
 

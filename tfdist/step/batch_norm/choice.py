@@ -6,7 +6,8 @@ Any others use the global batch, or are refused where the step cannot be synchro
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -20,7 +21,7 @@ from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.batch_norm import mixing
-from tfdist.step.global_batch.batch_sizes import nominal_size
+from tfdist.step.global_batch.batch_sizes import global_sizes, nominal_size
 from tfdist.step.options import StepOptions
 
 MIN_SAMPLES = 32
@@ -37,9 +38,12 @@ class _ModelInfo(Record):
 
 
 class _CallInfo(Record):
-    """A Keras method's batch size when it began; `BatchSizeRamp` may change it later."""
+    """What is known of the batches of a Keras method."""
 
     size = Field[int | None]()
+    """Its batch size when it began; `BatchSizeRamp` may change it later."""
+    may_keep_statistics = Field[bool](False)
+    """Whether the rule lets its full batches use each replica's statistics, if they are alike."""
 
 
 def batch_norm_layers(model: keras.Model) -> list[keras.layers.Layer]:
@@ -66,14 +70,30 @@ def small_shards_error(layers: Sequence[str], samples: int, cause: str) -> Unsup
     )
 
 
+def _unlike_shards_error(layers: Sequence[str], samples: int, cause: str) -> UnsupportedStepError:
+    return UnsupportedStepError(
+        "Batch normalization would see unlike parts of the first batch, as when classes are "
+        f"grouped, which costs accuracy, and {cause} cannot synchronize it. Shuffle the samples, "
+        "freeze these layers or use GroupNormalization. To accept it, give the strategy "
+        "sync_batch_norm=False.",
+        samples=samples,
+        layers=layers[:5],
+    )
+
+
 class BatchNormChoice:
-    """Applies the rule to the steps of one strategy. All ranks come to the same answer."""
+    """Applies the rule to the steps of one strategy. All ranks come to the same answer.
+
+    Attributes:
+        in_short_step: Whether the step that runs has an epoch's short last batch. It synchronizes
+            batch normalization, in the mode of the other steps.
+    """
 
     def __init__(self, group: ProcessGroup, options: StepOptions) -> None:
         self._group = group
         self._options = options
         self._is_auto = options.sync_batch_norm == "auto" and options.loss_reduction == "auto"
-        self._traced_sizes: dict[int, bool] = {}
+        self.in_short_step = False
         self._summaries: list[np.ndarray] = []
         self._watched: Call | None = None
         self._can_synchronize = True
@@ -93,6 +113,9 @@ class BatchNormChoice:
         # The script composes each such batch, as a GAN does of real and generated samples.
         if call.method == "train_on_batch":
             return True
+        # A worker that joins would not know what the first batch has shown.
+        if self._group.global_world.is_elastic:
+            return True
         if call.method == "fit" and _ModelInfo(call.model).needs_global_batch:
             return True
         size = global_size(call)
@@ -102,31 +125,49 @@ class BatchNormChoice:
         is_read_eagerly = KERAS_3 and steps_per_execution(call.model) == 1
         return not (is_read_eagerly and self._may_watch(call))
 
-    def synchronizes_batch(self, sizes: Sequence[int] | None) -> bool:
-        """Returns whether batch normalization uses the global batch in a hand-written step.
+    @property
+    def synchronizes_data_parallel(self) -> bool:
+        """Whether batch normalization uses the global batch in a hand-written step.
 
-        `sizes` are the static batch sizes of the step's arguments, if they are known.
+        As for `train_on_batch`, the script composes each batch, so one says nothing of the next.
         """
-        if self._options.sync_batch_norm != "auto":
-            return self._options.sync_batch_norm is True
-        return not sizes or self._is_small(sizes[0])
+        return self._options.sync_batch_norm is not False
 
     def _is_small(self, batch_size: int) -> bool:
         return batch_size < MIN_SAMPLES * self._group.global_world.num_replicas
 
     def record_trace(self, call: Call, *, synchronizes: bool) -> None:
         """Notes how a training step is traced."""
-        if not self.applies_to(call.model):
-            return
-        _ModelInfo(call.model).has_local_trace |= not synchronizes
-        if call.method == "fit" and (size := global_size(call)) is not None:
-            self._traced_sizes[size] = self._is_small(size)
+        if self.applies_to(call.model):
+            _ModelInfo(call.model).has_local_trace |= not synchronizes
 
-    def has_changed(self) -> bool:
-        """Returns whether a new number of replicas changes the answer for a traced step."""
-        before = self._traced_sizes
-        self._traced_sizes = {size: self._is_small(size) for size in before}
-        return before != self._traced_sizes
+    def is_short(self, batch: object) -> bool:
+        """Returns whether a batch ends an epoch, and is too small for each replica's statistics.
+
+        No rank can tell that from its own shards, whose sizes a larger batch may have too. So in
+        the last step of an epoch this is a collective: every rank must call it.
+        """
+        call = current_call()
+        if call is None or call.epochs is None or not _CallInfo(call).may_keep_statistics:
+            return False
+        if not tf.executing_eagerly() or not call.epochs.is_last_step():
+            return False
+        if _ModelInfo(call.model).needs_global_batch:  # as all its steps do
+            return False
+        # Residuals are numbered by the all-reduces of a step, so this one would get its own.
+        if self._group.compresses:
+            return False
+        sizes = global_sizes(batch, self._group)
+        return bool(sizes) and self._is_small(sizes[0])
+
+    @contextlib.contextmanager
+    def short_step(self) -> Iterator[None]:
+        """Sets `in_short_step`, for a step function that is used for no other batches."""
+        self.in_short_step = True
+        try:
+            yield
+        finally:
+            self.in_short_step = False
 
     def before_single_batch(self, call: Call) -> None:
         """Keeps Keras 2's `train_on_batch` from sharing an unsynchronized trace with `fit`."""
@@ -159,15 +200,21 @@ class BatchNormChoice:
         self._can_synchronize = can_synchronize
         is_settled = can_synchronize and self.synchronizes(call)
         self._watched = call if self._may_watch(call) and not is_settled else None
+        _CallInfo(call).may_keep_statistics = can_synchronize and self._watched is call
         self._summaries = []
         if self._is_watching is not None:
             self._is_watching.assign(self._watched is not None)
 
     def _may_watch(self, call: Call) -> bool:
-        world = self._group.global_world
-        # The ranks of an elastic job do not start together.
-        is_distributed = world.has_other_replicas and not world.is_elastic
+        group = self._group
+        # A worker that joins an elastic job has missed the first batch.
+        is_distributed = group.global_world.has_other_replicas and not group.is_joining
         return call.method == "fit" and is_distributed and self.applies_to(call.model)
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether `observe` has yet to see the first batch of the running `fit`."""
+        return self._watched is not None and self._watched is current_call()
 
     def observe(self, shards: Sequence[object]) -> None:
         """Sees the shards of each batch that is read.
@@ -175,10 +222,8 @@ class BatchNormChoice:
         For the first batch of a `fit` in eager code, this is a collective: every rank must call it.
         """
         if tf.executing_eagerly():
-            if self._watched is not None and self._watched is current_call():
-                self._summaries = [
-                    mixing.summarize(list(map(np.asarray, _arrays(one)))) for one in shards
-                ]
+            if self.awaits_batch:
+                self._summaries = list(map(_summary, shards))
                 self.judge(may_switch=True)
         elif (call := current_call()) and self._may_watch(call):
             self._observe_in_graph(shards)
@@ -216,23 +261,16 @@ class BatchNormChoice:
         if call is None:
             return
         self._watched = None
-        summaries = self._gathered_summaries()
+        most = max(self._group.global_world.topology.devices)
+        summaries = self._gathered(self._summaries, most)
         # Not the smallest shard, since a rank may have no data of its own.
         samples = int(mixing.sample_counts(summaries).max())
         is_small = 0 < samples < MIN_SAMPLES
         if not is_small and not mixing.are_unlike(summaries):
             return
         if not self._can_synchronize:
-            if is_small:
-                raise small_shards_error(_unsynchronized(call.model), samples, "a sync policy")
-            raise UnsupportedStepError(
-                "The shards of the first batch have unlike samples, as when classes are grouped, "
-                "so batch normalization on each replica would cost accuracy, and a sync policy "
-                "cannot synchronize it. Shuffle the samples, freeze these layers or use "
-                "GroupNormalization. To accept it, give the strategy sync_batch_norm=False.",
-                samples=samples,
-                layers=_unsynchronized(call.model)[:5],
-            )
+            error = small_shards_error if is_small else _unlike_shards_error
+            raise error(_unsynchronized(call.model), samples, "a sync policy")
         info = _ModelInfo(call.model)
         if may_switch and not info.has_local_trace:
             info.needs_global_batch = True
@@ -246,11 +284,26 @@ class BatchNormChoice:
             layers=_unsynchronized(call.model)[:5],
         )
 
-    def _gathered_summaries(self) -> np.ndarray:
-        world = self._group.global_world
-        slots = np.stack([mixing.summarize([])] * max(world.topology.devices))
-        slots[: len(self._summaries)] = np.reshape(self._summaries, (-1, *slots.shape[1:]))
-        if world.size == 1:
+    def check_microbatches(
+        self, layers: Sequence[str], microbatches: Sequence[object], count: int
+    ) -> None:
+        """Refuses unlike microbatches. This is a collective: every rank must call it.
+
+        Args:
+            layers: The names of the layers that would normalize them.
+            microbatches: This rank's; empty if another rank passes the same ones.
+            count: How many microbatches each pipeline has.
+        """
+        summaries = self._gathered(list(map(_summary, microbatches)), count)
+        if mixing.are_unlike(summaries):
+            samples = int(mixing.sample_counts(summaries).max())
+            raise _unlike_shards_error(layers, samples, "a pipeline")
+
+    def _gathered(self, summaries: Sequence[np.ndarray], most: int) -> np.ndarray:
+        """Returns the summaries of all ranks, each of which has at most `most`."""
+        slots = np.stack([mixing.summarize([])] * most)
+        slots[: len(summaries)] = np.reshape(summaries, (-1, *slots.shape[1:]))
+        if self._group.global_world.size == 1:
             return slots
         gathered = self._group.all_gather_stacked(slots, "compare the shards of the first batch")
         return np.concatenate(gathered)
@@ -270,6 +323,10 @@ def global_size(call: Call) -> int | None:
 def _length(batch: object) -> int | None:
     shapes = (getattr(part, "shape", ()) for part in tf.nest.flatten(batch))
     return next((shape[0] for shape in map(tf.TensorShape, shapes) if shape.rank), None)
+
+
+def _summary(shard: object) -> np.ndarray:
+    return mixing.summarize(list(map(np.asarray, _arrays(shard))))
 
 
 def _arrays(shard: object) -> list[tf.Tensor]:

@@ -92,7 +92,7 @@ class BySize:
         if self._by_size is None or not tf.executing_eagerly():
             return self._step(batch)
 
-        sizes = self._exchange(batch)
+        sizes = global_sizes(batch, self._group)
         if sizes not in self._by_size:
             if self._is_optional and len(self._by_size) == _MAX_OPTIONAL_TRACES:
                 return self._step(batch)
@@ -105,15 +105,19 @@ class BySize:
             return False
         return bool(tf.executing_eagerly())
 
-    def _exchange(self, batch: object) -> tuple[int, ...]:
-        """Returns the global sizes. This is a collective: every rank must call it."""
-        sizes = np.sum([static_sizes(shard) or () for shard in of_replicas(batch, self._group)], 0)
-        if self._group.global_world.size > 1:
-            sizes = self._group.all_gather_stacked(sizes, "count the samples of a batch").sum(0)
-        return tuple(map(int, sizes))
-
     def __getattr__(self, name: str) -> object:
         return getattr(object.__getattribute__(self, "_step"), name)
+
+
+def global_sizes(batch: object, group: ProcessGroup) -> tuple[int, ...]:
+    """Returns the global size of each batched component, given this rank's eager shards.
+
+    This is a collective: every rank must call it.
+    """
+    sizes = np.sum([static_sizes(shard) or () for shard in of_replicas(batch, group)], 0)
+    if group.global_world.size > 1:
+        sizes = group.all_gather_stacked(sizes, "count the samples of a batch").sum(0)
+    return tuple(map(int, sizes))
 
 
 def _call_with(static: StaticSizes, step: StepFunction, batch: object) -> object:
