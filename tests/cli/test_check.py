@@ -68,10 +68,11 @@ def test_a_failed_trial_reports_its_error(argv, timeout_s, error, clean_environ)
 
 @pytest.mark.parametrize(("launcher", "is_given"), [("horovodrun", False), ("mpirun", True)])
 def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
-    """With kubexec.sh, horovodrun writes all variables into a command line."""
+    """These launchers do not encrypt their connections."""
     has_key = []
 
     def start(argv, env, **_):
+        assert env.get(KEY) != "secret"
         has_key.append(KEY in env)
         raise InterruptedError
 

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from tests.support.cli.run import run, TFDIST
 from tests.support.harness import launch_environ, skip_unless_installed
+from tfdist.cli import horovodrun
 from tfdist.cli.app import app
 from tfdist.cli.arguments import encode_arguments
 from tfdist.cluster.events import MARKER
@@ -362,3 +363,29 @@ def test_the_command_is_shown_on_request_or_on_failure(options, code, is_shown, 
     result = run("-np", "2", *options, "program")
     assert result.exit_code == code
     assert "tfdist.cli.rank" in result.output if is_shown else not result.output
+
+
+def test_mpi_does_not_start_on_hosts_that_it_has_not_connected(tmp_path):
+    """Each rank would be alone in `COMM_WORLD`."""
+    skip_unless_installed("mpi")
+    ssh = tmp_path / "ssh"
+    ssh.write_text('#!/bin/sh\nfor last; do :; done\nunset MPI4PY_LIBMPI\nexec sh -c "$last"\n')
+    ssh.chmod(0o755)
+    environ = launch_environ(tmp_path)
+    environ["PATH"] = f"{tmp_path}:{environ['PATH']}"
+    argv = [*TFDIST, "run", "-H", "127.0.1.1,127.0.1.2", "-c", "from mpi4py import MPI"]
+    result = subprocess.run(
+        argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode
+    assert "pass --launcher mpirun to tfdist run: cannot open" in result.stdout + result.stderr
+
+
+def test_horovodrun_is_refused_where_it_would_show_the_environment(monkeypatch, capsys):
+    skip_unless_installed("horovod")
+    monkeypatch.setenv("OMPI_MCA_plm_rsh_agent", "/etc/mpi/kubexec.sh")
+    monkeypatch.setattr(sys, "argv", ["horovodrun", "-np", "1", "true"])
+    monkeypatch.setattr("horovod.runner.launch.run_commandline", lambda: None)
+    with pytest.raises(SystemExit, match="2"):
+        horovodrun.main()
+    assert "--launcher mpirun" in capsys.readouterr().err

@@ -54,13 +54,29 @@ def test_invalid_jobs(processes, hosts, facts):
         (Job(2, (), SCRIPT, "eth0"), {"horovodrun": True}, "tensorflow"),
         (Job(2, (), SCRIPT, min_processes=1), ALL, "tensorflow"),
         (Job(2, (), SCRIPT, is_node=True), ALL, "tensorflow"),
-        (Job(0, ("localhost", "a"), SCRIPT), ALL, "mpirun"),
+        (Job(0, ("localhost", "a"), SCRIPT), ALL, "tensorflow"),
+        (Job(0, ("a", "b"), SCRIPT, exports=("HF_TOKEN",)), ALL, "tensorflow"),
+        (Job(0, ("10.1.0.1:2", "me@10.1.0.2"), SCRIPT, "eth1"), ALL, "tensorflow"),
         (Job(0, ("a",), SCRIPT), {"horovodrun": True}, "tensorflow"),
-        (Job(0, ("a",), SCRIPT, "eth0"), {"horovodrun": True}, "horovodrun"),
+        (Job(0, ("a",), SCRIPT, "eth0"), {}, "tensorflow"),
     ],
 )
 def test_launcher(job, works, launcher):
-    assert choose_launcher(job, works) == launcher
+    assert choose_launcher(job, works, {}) == launcher
+
+
+@pytest.mark.parametrize(
+    ("interface", "works", "environ", "launcher"),
+    [
+        ("eth0", ALL, {}, "mpirun"),
+        ("eth0", {"horovodrun": True}, {}, "horovodrun"),
+        ("", ALL, {"SLURM_JOB_ID": "1"}, "mpirun"),
+    ],
+)
+def test_a_launcher_without_encryption_must_be_named(interface, works, environ, launcher):
+    with refused(InvalidArgumentError, launcher=launcher):
+        choose_launcher(Job(0, ("a", "b"), SCRIPT, interface), works, environ)
+    assert choose_launcher(Job(0, ("a", "b"), SCRIPT, interface), {}, environ) == "tensorflow"
 
 
 def test_hostfile():

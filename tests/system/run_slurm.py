@@ -96,7 +96,8 @@ def main() -> None:
 
 def run_in_allocation(cluster: "Cluster") -> str:
     """Has `tfdist run` find the nodes; returns what the job's strategy says."""
-    command = f"{sys.prefix}/bin/tfdist run -c 'import tfdist; print(tfdist.distribute())'"
+    script = "import tfdist; print(tfdist.distribute())"
+    command = f"{sys.prefix}/bin/tfdist run --launcher mpirun -c '{script}'"
     log = cluster.wait(cluster.submit("--nodes=2", "--ntasks-per-node=2", "--wrap", command))
     return next(line for line in log.splitlines() if "2 hosts x 2 processes" in line)
 

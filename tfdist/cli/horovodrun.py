@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 
 from tfdist.cli.environ import export_line, is_shell_name, with_exports
 from tfdist.cli.hosts import own_user, split_host, split_user
-from tfdist.errors import InvalidArgumentError, MissingPackageError, TfdistError
+from tfdist.errors import InvalidArgumentError, MissingPackageError, TfdistError, UnsupportedError
 
 _log = logging.getLogger(__name__)
 _ACCOUNT_VARIABLES = ("HOME", "LOGNAME", "USER")
@@ -29,6 +29,7 @@ def main() -> None:
     try:
         if importlib.util.find_spec("horovod") is None:
             raise MissingPackageError("horovodrun cannot be started: Horovod is not installed.")
+        _refuse_kubexec()
         users = _take_users(sys.argv)
     except TfdistError as error:
         sys.stderr.write(f"{error}\n")
@@ -50,6 +51,17 @@ def print_exports() -> None:
     """Writes the variables that `sys.argv` names to stdout, for a remote shell."""
     variables = {name: os.environ[name] for name in sys.argv[1:] if name in os.environ}
     sys.stdout.buffer.write(os.fsencode(export_line(variables)))
+
+
+def _refuse_kubexec() -> None:
+    """Refuses the first MPI operator, which starts ranks by a `kubectl exec` that has no stdin."""
+    from horovod.runner.common.util.env import is_kubeflow_mpi
+
+    if is_kubeflow_mpi():
+        raise UnsupportedError(
+            "With kubexec.sh, horovodrun would put the whole environment on command lines, which "
+            "all users can read: pass --launcher mpirun."
+        )
 
 
 def _take_users(argv: list[str]) -> dict[str, str]:
@@ -117,12 +129,7 @@ def _log_in_as(users: Mapping[str, str]) -> None:
 def _hide_environ(users: Mapping[str, str]) -> None:
     """Moves the variables that Horovod forwards from the ranks' commands to the stdin of ssh."""
     from horovod.runner import gloo_run
-    from horovod.runner.common.util.env import is_exportable, is_kubeflow_mpi
-
-    if is_kubeflow_mpi():
-        # The first MPI operator starts ranks with a `kubectl exec` that has no stdin.
-        _log.warning("WARNING: with kubexec.sh, horovodrun puts the environment on command lines.")
-        return
+    from horovod.runner.common.util.env import is_exportable
 
     names = [name for name in os.environ if is_exportable(name)]
     invalid = [name for name in names if not is_shell_name(name)]

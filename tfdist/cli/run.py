@@ -49,6 +49,12 @@ from tfdist.errors import InvalidArgumentError, LaunchError
 _WARNINGS = "1"
 _NO_FAILURE = (0, PREEMPTED, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 _ERRORS = "2"
+# mpi4py's wheels fail to load a library that does not exist, and print its name. In other builds,
+# Open MPI fails to find the component.
+_WITHOUT_MPI = dict.fromkeys(
+    ("MPI4PY_LIBMPI", "OMPI_MCA_pml"),
+    "to use MPI on these hosts pass --launcher mpirun to tfdist run",
+)
 
 
 def run(
@@ -198,6 +204,11 @@ def run(
     except (LaunchError, OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
 
+    if launcher == "auto" and chosen == "tensorflow" and job.hosts and not job.min_processes:
+        # If the script started MPI, each rank would be alone in its `COMM_WORLD`.
+        settings |= _WITHOUT_MPI
+        job = dataclasses.replace(job, exports=(*job.exports, *_WITHOUT_MPI))
+
     # Without a launcher there is no output to merge, so this process becomes the script.
     follows = chosen != "none"
     launched = job
@@ -252,7 +263,7 @@ def _launcher_environ(job: Job, launcher: str, variables: dict[str, str]) -> dic
         return environ
 
     if KEY in environ:
-        # With kubexec.sh, horovodrun still puts the environment on command lines.
+        # The user's key may serve other jobs too, and Horovod's connections are not encrypted.
         del environ[KEY]
         typer.echo(
             f"WARNING: {KEY} is not forwarded: a job of horovodrun generates its own key.",
@@ -348,8 +359,7 @@ def inherited_environ(launcher: str) -> dict[str, str]:
     """Returns the variables of this process that a launcher may inherit."""
     environ = without_outer_launcher(os.environ, launcher)
     if launcher == "horovodrun":
-        # With kubexec.sh, the key would be on a command line, which all users can read.
-        environ.pop(KEY, None)
+        environ.pop(KEY, None)  # such a job generates its own
     return environ
 
 
@@ -394,7 +404,7 @@ def choose(job: Job, launcher: str) -> str:
     if launcher == "auto":
         works = installed()
         works[PMIX] = works["mpirun"] and job.size > 1 and bool(find_program(PMIX))
-        launcher = choose_launcher(job, works)
+        launcher = choose_launcher(job, works, os.environ)
     elif launcher not in ("none", *LAUNCHERS):
         raise InvalidArgumentError(
             f"--launcher must be auto or one of {', '.join(['none', *LAUNCHERS])}.",

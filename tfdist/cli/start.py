@@ -19,6 +19,14 @@ PMIX = "pmix"
 BUILT_IN = ("tensorflow", PMIX)
 _HOROVODRUN = ("-m", "tfdist.cli.horovodrun")
 _MPI_FAN_OUT = 64  # mpirun logs in to so many hosts, and by default has those start the rest
+# With any of these variables, mpirun may reach hosts that SSH does not.
+_STARTS_WITHOUT_SSH = (
+    "LSB_JOBID",
+    "OMPI_MCA_plm_rsh_agent",
+    "PBS_JOBID",
+    "PE_HOSTFILE",
+    "SLURM_JOB_ID",
+)
 _MAX_FILES = 65_536
 _MAX_PER_HOST = 1024
 # With these keep-alives, ssh gives up on an unreachable host after 30 s instead of never.
@@ -134,20 +142,43 @@ def raise_file_limit() -> float:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
-def choose_launcher(job: Job, works: Mapping[str, bool]) -> str:
-    """Returns the best launcher that works; "tensorflow", which needs nothing, comes last."""
+def choose_launcher(job: Job, works: Mapping[str, bool], environ: Mapping[str, str]) -> str:
+    """Returns the best launcher that works, and that sends no secret over the network unencrypted.
+
+    Raises:
+        InvalidArgumentError: If the job may need an installed launcher that does send them so.
+    """
     if job.min_processes:
         return "tensorflow"  # other launchers end all processes when one fails
     if job.has_ipv6 or job.is_node:
         return "tensorflow"
     if job.size == 1 and not job.hosts:
         return "none"
-    # mpirun listens on all interfaces at first, but a script may rely on MPI where it is installed.
-    candidates = [PMIX, "mpirun"] if job.is_local else ["mpirun"]
-    # Horovod's backend is slower than ours, but only it and MPI can choose an interface.
-    if job.interface and not job.is_local:
-        candidates.append("horovodrun")
-    return next((launcher for launcher in candidates if works.get(launcher)), "tensorflow")
+    if job.is_local:
+        # mpirun listens on all interfaces at first, but a script may rely on an installed MPI.
+        return next((name for name in (PMIX, "mpirun") if works.get(name)), "tensorflow")
+
+    if works.get("mpirun") and any(name in environ for name in _STARTS_WITHOUT_SSH):
+        raise _must_choose("mpirun", "start ranks through this cluster's scheduler", "to use SSH")
+    if job.interface and not all(_is_address(host) for host, _ in job.slots):
+        for name in ("mpirun", "horovodrun"):
+            if works.get(name):
+                need = "apply --interface to hosts that -H gives by name"
+                raise _must_choose(name, need, "to use the addresses of those names")
+    return "tensorflow"
+
+
+def _is_address(host: str) -> bool:
+    return re.fullmatch(r"\d+(\.\d+){3}", split_user(host)[1]) is not None
+
+
+def _must_choose(launcher: str, need: str, alternative: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"The built-in launcher cannot {need}. {launcher} can, but it sends the job's key, and "
+        f"perhaps forwarded variables, unencrypted. Pass --launcher {launcher} if you trust the "
+        f"network, or --launcher tensorflow {alternative}.",
+        launcher=launcher,
+    )
 
 
 def remarks(job: Job, launcher: str, script: str) -> Iterator[str]:
