@@ -1,3 +1,5 @@
+import os
+
 import keras
 import numpy as np
 import pytest
@@ -55,6 +57,53 @@ def test_equals_one_process():
             updates = int(results[0][0].optimizer.iterations.numpy())
             assert updates == results[1][0].updates == epochs * -(-samples // 8) // steps
             assert_equal_on_all_ranks(strategy, results[0][0].get_weights())
+
+
+def fit_three_batches(model, **arguments):
+    model.fit(*some_data(24), batch_size=8, shuffle=False, verbose=0, **arguments)
+
+
+def train_and_save(path, *, is_scaled):
+    """Trains to the middle of an update; returns the model, which `ModelCheckpoint` has saved."""
+    model = mlp()
+    optimizer = accumulating(2)
+    model.compile(LossScaleOptimizer(optimizer) if is_scaled else optimizer, "mse")
+    fit_three_batches(model, callbacks=[keras.callbacks.ModelCheckpoint(path)])
+    return model
+
+
+def resume(path):
+    model = keras.models.load_model(path)
+    fit_three_batches(model)
+    return model.get_weights()
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 2, "mpi"))
+def test_a_saved_model_holds_the_pending_gradients_of_one_process():
+    """Its file resumes on the replicas, and without a strategy."""
+
+    def uninterrupted():
+        model = mlp()
+        model.compile(accumulating(2), "mse")
+        fit_three_batches(model, epochs=2)
+        return model.get_weights()
+
+    reference = plain_reference if KERAS_3 else tfdist_reference
+    expected = reference("six accumulated batches", uninterrupted)
+    strategy = HierarchicalStrategy()
+    results = []
+    with strategy.scope():
+        for is_scaled in (True, False):
+            model = train_and_save(f"{is_scaled}.keras", is_scaled=is_scaled)
+            results.append(resume(f"{is_scaled}.keras"))
+    path = os.path.abspath("after_fit.keras")
+    model.save(path)
+    fit_three_batches(model)
+    results += [model.get_weights(), reference(path, lambda: resume(path))]
+    for weights in results:
+        for ours, plain in zip(weights, expected, strict=True):
+            np.testing.assert_allclose(ours, plain, atol=1e-6)
 
 
 @pytest.mark.slow

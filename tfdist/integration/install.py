@@ -28,6 +28,7 @@ from tfdist.integration.losses.scaling import (
 from tfdist.integration.optimizers.adoption import patch_nadam
 from tfdist.integration.optimizers.apply import patch_apply
 from tfdist.integration.optimizers.deferred_update import patch_update_order
+from tfdist.integration.optimizers.pending_gradients import patch_pending_gradients
 from tfdist.integration.optimizers.reduction import patch_keras_3_optimizers
 from tfdist.integration.random_seeds import patch_layer_build, patch_seeds
 from tfdist.integration.saving import patch_downloads, patch_model_saving
@@ -56,6 +57,7 @@ def patch_keras() -> None:
     patch_rematerialization()
 
     patch_apply()
+    patch_pending_gradients()
 
     if KERAS_3:
         patch_seeds()

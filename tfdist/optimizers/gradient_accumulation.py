@@ -28,9 +28,9 @@ class GradientAccumulation(Wrapper):
 
     Batches left over at the end of an epoch count towards the first update of the next epoch. A
     partial batch counts as much as a full one. A NaN or infinity stays in `a` only until the next
-    update, and inside a `LossScaleOptimizer` it is not added at all. A model that is saved between
-    two updates holds the gradients accumulated on the first device of the rank that writes the
-    file. An elastic job all-reduces every batch, so that no gradient is lost when a rank fails.
+    update, and inside a `LossScaleOptimizer` it is not added at all. A model that is saved after an
+    epoch holds the gradients that all replicas have accumulated. An elastic job all-reduces every
+    batch, so that no gradient is lost when a rank fails.
 
     Args:
         optimizer: Any Keras optimizer. It and its learning rate schedule count updates, not

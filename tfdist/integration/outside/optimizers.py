@@ -32,7 +32,7 @@ from tfdist.step.global_batch.mesh import variable_of
 from tfdist.step.runner import runner_of
 
 
-class _OptimizerInfo(Record):
+class OptimizerInfo(Record):
     """Whether an optimizer was first used in a distributed step; None if it is unused."""
 
     is_in_step = Field[bool | None](None)
@@ -130,7 +130,7 @@ def _check_replica_state(
         accumulates = getattr(inner, "gradient_accumulation_steps", None)
         if not accumulates and not getattr(inner, "wants_local", False):
             continue
-        info = _OptimizerInfo(inner)
+        info = OptimizerInfo(inner)
         if info.is_in_step is None:
             info.is_in_step = is_in_step
         if info.is_in_step != is_in_step:
