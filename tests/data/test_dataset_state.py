@@ -12,6 +12,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.chains import files, images
+from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist.cluster.topology import Topology
 from tfdist.cluster.world import World
@@ -21,6 +22,7 @@ from tfdist.data.datasets.per_rank import _shard_files
 from tfdist.data.datasets.rebuild import no_autograph
 from tfdist.data.datasets.rewrites import redirect_cached_reads, rewrite_for_ranks
 from tfdist.data.elastic.elastic_map import unmapped_batches
+from tfdist.errors import UnsupportedError
 
 Dataset = tf.data.Dataset
 WORLD = World(0, Topology(("a", "b"), (1, 1)))
@@ -233,5 +235,23 @@ def test_a_file_cache_whose_state_cannot_be_shared_warns_and_is_still_read(
     dataset = Dataset.range(8).shuffle(8).cache(str(tmp_path / "cache")).shuffle(8)
     assert sorted(map(int, rewrite_for_ranks(dataset, 0))) == list(range(8))
     assert "reshuffle it independently" in caplog.text
-    assert sorted(map(int, dataset.take_while(lambda number: number < 8))) == list(range(8))
-    assert "Because of `take_while`" in caplog.text
+
+
+@pytest.mark.parametrize("transformation", ["take_while", "tf.function"])
+def test_a_loop_that_would_get_another_order_than_fit_is_refused(
+    transformation, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("tfdist.data.datasets.rebuild.resource_of", lambda dataset: None)
+    monkeypatch.setattr("tfdist.data.caches.cache_files._groups", [])
+    redirect_cached_reads()
+
+    def read(source, name):
+        dataset = source.cache(str(tmp_path / name))
+        list(rewrite_for_ranks(dataset, 0))
+        if transformation == "tf.function":
+            return int(tf.function(lambda: digits(dataset.take(3)), autograph=False)())
+        return int(digits(dataset.take_while(lambda number: number < 4)))
+
+    assert read(Dataset.range(1, 9), "ordered") == 123
+    with refused(UnsupportedError, transformation=transformation):
+        read(Dataset.range(1, 9).shuffle(8), "shuffled")

@@ -78,7 +78,7 @@ def lookups_of(dataset: tf.data.Dataset) -> int:
     for source in sources(dataset):
         if not DatasetInfo.lookups.is_set(source):
             with tf.init_scope(), tf.device("CPU:0"):
-                tables = filter(None, map(_looked_up, operations(source)))
+                tables = filter(None, map(looked_up, operations(source)))
                 DatasetInfo(source).lookups = [int(fingerprint_of(t, "all")) for t in tables]
         fingerprints += DatasetInfo(source).lookups
     return zlib.crc32(repr(fingerprints).encode()) if fingerprints else 0
@@ -123,7 +123,7 @@ def _is_exact(array: tf.Tensor) -> bool:
     return may_be_labels and bool(tf.reduce_all(array == tf.floor(array)))
 
 
-def _looked_up(op: tf.Operation) -> list[tf.Tensor]:
+def looked_up(op: tf.Operation) -> list[tf.Tensor]:
     """Returns the contents of the constant table or array of integers that an operation reads."""
     if op.type not in ("GatherV2", "GatherNd", "LookupTableFindV2"):
         return []

@@ -40,11 +40,6 @@ from tfdist.data.table import name_of
 from tfdist.errors import UnsupportedError
 
 _log = logging.getLogger(__name__)
-_OTHER_CACHE = (
-    "Because of `%s`, this loop cannot read the cache file that `fit` wrote, so its order and "
-    "random values may differ from those of `fit` and `predict`. Use `cache()` in memory. If the "
-    "dataset is older than the strategy, create the strategy first."
-)
 _Recache = Callable[[tf.data.Dataset, tf.data.Dataset], tf.data.Dataset | None]
 """A function that takes a user's cache and its rebuilt input, and returns a new cache.
 
@@ -159,8 +154,8 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
     if not caches and not has_shared_draws:
         return dataset
     if tf.is_symbolic_tensor(dataset._variant_tensor):
-        if any(map(is_redirected, caches)):
-            _log.warning(_OTHER_CACHE, "tf.function")
+        with tf.init_scope():
+            _check_can_refill(list(filter(is_redirected, caches)), "tf.function")
         return dataset
 
     with tf.init_scope():  # a `tf.function` may have captured the dataset
@@ -176,10 +171,21 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
             except UnsupportedError as error:
                 if "cache" not in error.received:
                     raise
-                _log.warning(_OTHER_CACHE, error.received["transformation"])
+                _check_can_refill(caches, str(error.received["transformation"]))
         if dataset.options().deterministic is False:
             dataset = in_order(dataset)
     return dataset
+
+
+def _check_can_refill(caches: Collection[tf.data.Dataset], transformation: str) -> None:
+    """Refuses a loop that cannot read the caches of `fit`, if its own could hold other data."""
+    if not all(map(is_repeatable, caches)):
+        raise UnsupportedError(
+            "Because of this transformation, the loop cannot read the cache of `fit` and "
+            "`predict`, and would get another order or other random values. Create the strategy "
+            "before the dataset, or call `cache()` without a file, after that transformation.",
+            transformation=transformation,
+        )
 
 
 def stop_at_last_batch(dataset: tf.data.Dataset) -> tf.data.Dataset:
