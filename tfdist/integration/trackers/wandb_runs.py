@@ -22,6 +22,8 @@ def patch_wandb(patch: Patch) -> None:
         # In the shared mode, a script attaches all ranks to one run on purpose.
         if not is_rank_zero() and _requested_mode(kwargs) != "shared":
             kwargs["mode"] = "disabled"
+            # Unlike the offline run that the script may have asked for, this one reports errors.
+            os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         return init(*args, **kwargs)
 
     patch.set(wandb, "init", init_on_rank_zero)
