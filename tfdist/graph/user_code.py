@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import os
+import sys
 
 
 class Owner(enum.Enum):
@@ -31,6 +32,7 @@ _FOLDERS = {
     "/tensorflow/dtensor/": Owner.TENSORFLOW,
 }
 _OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_PYTHON_FOLDER = os.path.dirname(os.__file__) + os.sep
 
 
 def owner_of_module(name: str) -> Owner:
@@ -50,7 +52,10 @@ def owner_of_file(path: str) -> Owner:
     for folder, owner in _FOLDERS.items():
         if folder in path:
             return owner
-    return Owner.PYTHON if os.path.dirname(path) == os.path.dirname(os.__file__) else Owner.USER
+    # Python's folder may also hold `site-packages`.
+    module = path.removeprefix(_PYTHON_FOLDER).partition(os.sep)[0].removesuffix(".py")
+    is_standard = path.startswith(_PYTHON_FOLDER) and module in sys.stdlib_module_names
+    return Owner.PYTHON if is_standard else Owner.USER
 
 
 def is_library_module(name: str) -> bool:
