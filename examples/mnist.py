@@ -27,7 +27,7 @@ def main() -> None:
 
     strategy = tfdist.distribute()  # tfdist: the only line that training needs
     if strategy.is_chief:
-        print(strategy)
+        print(f"training on {strategy.topology}")
 
     keras.utils.set_random_seed(options.seed)
     train, test = load_images()
