@@ -51,10 +51,41 @@ def test_a_draw_during_the_trace_hides_no_constant():
     with is_refused("3 on rank 0, 4 on rank 1"):
         drawn_values.fit(transform=drawn_values.as_layer(draw_as_a_reader))
 
+    # The step draws too, from a generator that a reader has advanced on rank 0.
+    def draw_after_a_reader(x):
+        return draw_as_a_reader(x) + np.random.normal()
+
+    with is_refused("3 on rank 0, 4 on rank 1"):
+        drawn_values.fit(transform=drawn_values.as_layer(draw_after_a_reader))
+    np.random.seed(0)
+
     # Rank 1 traces the last batch alone, and draws again.
     model = drawn_values.beside_a_draw(3.0)
     model.fit(FEATURES[:15], FEATURES[:15], 8, epochs=2, verbose=0)
     model.evaluate(FEATURES[:8], FEATURES[:8], verbose=0)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_table_in_another_order_is_refused():
+    """Without `PYTHONHASHSEED`, each process has its own order of a set."""
+    rank = tfdist.distribute().rank
+
+    def fit(look_up):
+        def loss(y, p):
+            return tf.square(p - tf.cast(look_up(tf.cast(y, "int32")), "float32"))[:, 0]
+
+        drawn_values.fit(loss, samples=7)
+
+    def table(keys):
+        return tf.lookup.StaticHashTable(tf.lookup.KeyValueTensorInitializer(keys, [0, 1]), -1)
+
+    fit(lambda labels: tf.gather([0, 1], labels))
+    fit(table([0, 1]).lookup)
+    order = [rank, 1 - rank]
+    for look_up in (lambda labels: tf.gather(order, labels), table(order).lookup):
+        with is_refused("test_agreement.py"):
+            fit(look_up)
 
 
 @pytest.mark.slow

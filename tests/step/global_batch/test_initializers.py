@@ -1,4 +1,4 @@
-"""A variable that a step creates gets its initial value, or a warning names its line."""
+"""A variable that a step creates gets its initial value, or an error names its line."""
 
 import numpy as np
 import pytest
@@ -7,7 +7,8 @@ import tensorflow as tf
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tests.support.step.global_batch.initializers import check_created_variable, fit_step
-from tests.support.steps import KERAS_3, logged, Y
+from tests.support.steps import KERAS_3, Y
+from tfdist.errors import UnsupportedStepError
 
 
 @pytest.mark.slow(except_for=["none-1x2"])
@@ -29,9 +30,7 @@ def test_initial_values_may_come_from_constants_and_from_the_batch():
             total.assign_add(tf.reduce_sum(y))
 
     tfdist.distribute()
-    with logged() as warnings:
-        fit_step(step)
-    assert not [line for line in warnings if "creates a variable" in line]
+    fit_step(step)
     expected = Y[:16].sum() + np.array([1, Y[:8].sum()])
     np.testing.assert_allclose([total.numpy() for total in totals], expected, atol=1e-5)
 
@@ -39,20 +38,17 @@ def test_initial_values_may_come_from_constants_and_from_the_batch():
 @pytest.mark.slow
 @pytest.mark.skipif(not KERAS_3, reason="Keras 2 has no static batch size for arrays")
 @on_ranks(Layout(1, 2))
-def test_a_lost_initial_value_is_reported():
+def test_a_lost_initial_value_is_refused():
     latest = []
 
     def step(model, x, y):
         if not latest:
             latest.append(tf.Variable(tf.reduce_sum(y)))
-        latest[0].assign(tf.reduce_sum(y) / y.shape[0])
+        latest[0].assign(tf.reduce_sum(latest[0]) / y.shape[0])  # the sum would be of nothing
 
     tfdist.distribute()
-    with logged() as warnings:
+    with pytest.raises(UnsupportedStepError, match="test_initializers.py"):
         fit_step(step)
-    (warning,) = [line for line in warnings if "creates a variable" in line]
-    assert "test_initializers.py" in warning
-    np.testing.assert_allclose(latest[0].numpy(), Y[8:16].sum() / 8, atol=1e-5)
 
 
 @pytest.mark.slow

@@ -65,6 +65,7 @@ from tfdist.integration.fit.start_progress import reporting_start, StartProgress
 from tfdist.integration.fit.step_functions import step_function_for
 from tfdist.integration.fit.timed_callbacks import TimedCallbacks
 from tfdist.integration.optimizers.first_use import build_if_any_rank_has
+from tfdist.integration.optimizers.pending_gradients import average_pending_gradients
 from tfdist.integration.optimizers.scaled_rate import release_rate
 from tfdist.integration.rank_zero import unwrap_rank_zero_callbacks
 from tfdist.preemption.handler import PreemptionHandler
@@ -320,6 +321,7 @@ class Fit:
         """Gives all ranks the same complete model."""
         self._runner.sync.end_epoch()
         self._complete_model()
+        average_pending_gradients(self._model)
 
     def _complete_model(self) -> None:
         if implements(self._model, EpochEndHook):

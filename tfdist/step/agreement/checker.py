@@ -31,6 +31,7 @@ from tfdist.step.agreement.constants import (
     differences,
     MAX_LINES,
     origin_of,
+    tables_of,
 )
 from tfdist.step.agreement.outside import check_values, OutsideVariables, Value
 
@@ -40,7 +41,8 @@ _ADVICE = (
     "Seed what draws these values identically on all ranks, such as a tuner's sampler or "
     "np.random.default_rng(0), or broadcast those of rank 0. Do not draw them from a generator "
     "that Python input also uses, since only rank 0 reads that. Within a step, draw with "
-    'keras.random. If they differ on purpose, pass check_input="off".'
+    "keras.random. If they follow the order of a set, sort it. If they differ on purpose, pass "
+    'check_input="off".'
 )
 _UNEQUAL_SHARDS = (
     "The ranks have unequal shares of this batch: if the value depends on the batch size, compute "
@@ -62,6 +64,7 @@ class _Status(NamedTuple):
     assigned: Assigned = Assigned()
     outside: Sequence[Value] = ()
     after_draws: int | None = None
+    has_drawn_alone: bool = False
 
 
 class _Details(NamedTuple):
@@ -76,6 +79,7 @@ class AgreementChecker:
 
     Attributes:
         refused: The outside variables of the steps that were refused for their values.
+        has_drawn_alone: Whether a trace that only some ranks made has drawn random numbers.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
@@ -88,6 +92,7 @@ class AgreementChecker:
         self._metric_numbers = itertools.count()
         self._eager_metrics: dict[str, SummedMetrics] = {}
         self.refused: list[OutsideVariables] = []
+        self.has_drawn_alone = False
 
     @property
     def rank(self) -> int:
@@ -228,7 +233,7 @@ class StepComparison:
         state = random_state().tobytes()
         self._after_draws = None if state == self._random_state else zlib.crc32(state)
         # On a shard, integers such as shapes and seeds differ by rank.
-        self._constants = constants_of(ops, with_integers=not batch_sizes)
+        self._constants = constants_of(ops, with_integers=not batch_sizes) + tables_of(ops)
         self._checksum = _checksum(self._constants)
         self._batch_sizes = list(dict.fromkeys(batch_sizes))
         self._is_new_trace = True
@@ -257,6 +262,7 @@ class StepComparison:
             self._assigned,
             self._outside_values,
             self._after_draws,
+            self._checker.has_drawn_alone,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
         try:
@@ -280,6 +286,7 @@ class StepComparison:
         # If this rank has nothing to compare, no variable is common to all.
         if self.outside is not None:
             self.outside.confirm(check_values([status.outside for status in statuses]))
+        self._checker.has_drawn_alone = _has_drawn_alone(statuses)
         if _are_traces_comparable(statuses):
             self._compare_constants(statuses, gather)
 
@@ -300,16 +307,23 @@ class StepComparison:
             )
 
 
+def _has_drawn_alone(statuses: Sequence[_Status]) -> bool:
+    """Returns whether only some ranks have made a trace that drew numbers, now or earlier."""
+    draws = [status.after_draws is not None for status in statuses if status.is_new_trace]
+    is_now = any(draws) and len(draws) < len(statuses)
+    return is_now or any(status.has_drawn_alone for status in statuses)
+
+
 def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
     """Returns whether the ranks' constants should be compared.
 
     They should if any rank has a new trace, unless the ranks have drawn different random numbers
-    while tracing.
+    while tracing because some of them have traced alone.
     """
     # What Python draws within a step differs with each trace, in one process too. Once a rank has
     # traced such a step alone, as for a short shard, it draws other numbers than the others.
     states = {status.after_draws for status in statuses}
-    have_drawn_apart = None not in states and len(states) > 1
+    have_drawn_apart = None not in states and len(states) > 1 and _has_drawn_alone(statuses)
     return any(status.is_new_trace for status in statuses) and not have_drawn_apart
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.framework import op_def_registry
 
+from tfdist.data.checks.facts import looked_up
 from tfdist.graph.op_types import (
     CASTS,
 )
@@ -84,6 +85,19 @@ def constants_of(operations: Iterable[tf.Operation], *, with_integers: bool) -> 
             constants.append(Constant(_summarize_const(op, summaries), _Stack(op)))
         elif op in captures(op.graph):
             constants.append(Constant(summarize_tensor(captures(op.graph)[op]), _Stack(op)))
+    return constants
+
+
+def tables_of(operations: Iterable[tf.Operation]) -> list[Constant]:
+    """Returns the integer tables in which operations look up data, such as vocabularies."""
+    constants = []
+    with tf.init_scope():
+        for op in with_nested(operations):
+            # A constant index may select from a shape, which differs between shards.
+            for table in looked_up(op):
+                if op.inputs[1].op.type != "Const":
+                    name = "a lookup table" if op.type == "LookupTableFindV2" else ""
+                    constants.append(Constant(summarize_tensor(table), _Stack(op), name))
     return constants
 
 

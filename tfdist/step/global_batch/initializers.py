@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import logging
 from collections.abc import Iterator
 
 import tensorflow as tf
 from tensorflow.python.eager import lift_to_graph
 
+from tfdist.errors import UnsupportedStepError
 from tfdist.graph.traversal import user_line
+from tfdist.step.global_batch.batch_sizes import SizesNeededError
 
-_log = logging.getLogger(__name__)
 # Initial values that only a run of their trace can compute.
 _pending: contextvars.ContextVar[list[tf.Tensor]] = contextvars.ContextVar("tfdist_initializers")
 
@@ -45,26 +45,30 @@ def _constant_value(value: tf.Tensor) -> tf.Tensor | None:
 
 @contextlib.contextmanager
 def reporting_lost_initializers(step_name: str) -> Iterator[list[tf.Graph]]:
-    """Warns of initializers in discarded traces; yields a list for the traces that will run.
-
-    It is not an error, since a step that assigns such a variable before it reads it is right.
-    """
+    """Refuses initializers in discarded traces; yields a list for the traces that will run."""
     kept: list[tf.Graph] = []
     values: list[tf.Tensor] = []
+
+    def check() -> None:
+        lines = {user_line(value.op) for value in values if not _is_inside(value.graph, kept)}
+        if lines:
+            raise UnsupportedStepError(
+                f"{step_name} creates a variable whose initial value is not a constant. The step "
+                "must be traced again, which would leave that variable empty. Give it a constant "
+                "`initial_value`, or create it before the step, as in `build`.",
+                lines=sorted(lines),
+            ) from None
+
     token = _pending.set(values)
     try:
         yield kept
+    except SizesNeededError:
+        check()
+        raise
     finally:
         _pending.reset(token)
-        lines = {user_line(value.op) for value in values if not _is_inside(value.graph, kept)}
-        for line in sorted(lines):
-            _log.warning(
-                "%s creates a variable at %s whose initial value is not a constant. The step "
-                "must be traced again, so that variable stays empty until it is assigned. Create "
-                "it before the step, as in `build`.",
-                step_name,
-                line,
-            )
+    if kept:  # otherwise the step has failed, with an error of its own
+        check()
 
 
 def _is_inside(graph: tf.Graph, outer_graphs: list[tf.Graph]) -> bool:
