@@ -3,7 +3,19 @@
 import tensorflow as tf
 
 from tfdist._compat.variables import unwrap
+from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError
+
+
+class _LocalInfo(Record):
+    """A variable or tensor that may have been registered as local."""
+
+    is_local = Field[bool](False)
+
+
+def is_local(variable: tf.Variable) -> bool:
+    """Returns whether a variable was registered with any optimizer, tape or callback."""
+    return _LocalInfo(unwrap(variable)).is_local
 
 
 class LocalVariables:
@@ -21,6 +33,7 @@ class LocalVariables:
                 variable=type(variable).__name__,
             )
         self._by_id[id(value)] = value
+        _LocalInfo(value).is_local = True
 
     def __contains__(self, variable: tf.Variable) -> bool:
         return id(unwrap(variable)) in self._by_id

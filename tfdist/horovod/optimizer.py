@@ -41,6 +41,7 @@ from tfdist.arguments import check_number
 from tfdist.attached import Field, Record
 from tfdist.errors import ArgumentTypeError, InvalidArgumentError, UnsupportedError
 from tfdist.horovod.accumulation import Accumulator
+from tfdist.horovod.agreement import patch_fit_comparison
 from tfdist.horovod.gradients import GradientReducer, Gradients
 from tfdist.horovod.local_variables import LocalVariables
 
@@ -137,6 +138,7 @@ def distribute(
 def _distribute(optimizer: keras.optimizers.Optimizer, settings: _Settings) -> None:
     _attach(optimizer, settings)
     _patch_loss_scaling()
+    patch_fit_comparison()
     object.__setattr__(optimizer, "__class__", _distributed_class(type(optimizer), settings))
 
 
