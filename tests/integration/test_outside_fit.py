@@ -12,7 +12,7 @@ import tfdist
 from tests.programs import outside_fit as programs
 from tests.programs.outside_fit import after_each_batch, check, create_model, fit, step_of, X, Y
 from tests.support.errors import refused
-from tests.support.harness import Layout, on_ranks, run_on_ranks
+from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
 from tests.support.references import plain_reference
 from tfdist.errors import UnsupportedError, UsageError
 from tfdist.state.placement import is_sharded
@@ -63,7 +63,7 @@ def alternate_with_distributed_steps(strategy):
     with pytest.raises(tfdist.RankMismatchError, match="not assigned on rank 0"):
         distributed(X, Y)
 
-    # Nothing from here may cause the warning at exit.
+    # Nothing from here may count at exit.
     strategy.broadcast(model, optimizer)
     if not strategy.is_chief:
         step_of(create_model(), sgd())()
@@ -90,8 +90,36 @@ def run_different_loops():
 
 @pytest.mark.slow
 def test_ranks_learn_that_their_weights_differ():
-    output = run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
-    assert output.count(DIFFERENT_AT_EXIT) == 1
+    with pytest.raises(RanksFailed, match="exited with code 1") as caught:
+        run_on_ranks(run_different_loops, Layout(2, 1, "mpi"), 120)
+    assert "each has trained a model of its own" in str(caught.value)
+    assert "failed:" not in str(caught.value)
+
+
+def run_loops_that_may_differ():
+    def train(step, x, count=1):
+        for _ in range(count):
+            step(tf.constant(x))
+
+    models = []
+    for options in ({"check_input": "off"}, {}, {}):
+        strategy = tfdist.HierarchicalStrategy(**options)
+        with strategy.scope():
+            models.append(create_model())
+            step = tf.function(step_of(models[-1], sgd()))
+            if options:
+                train(step, X + strategy.rank)
+            elif len(models) == 2:
+                train(step, X, int(strategy.is_chief))
+            else:  # as when rounding errors grow in a long run
+                train(step, X * np.float32(1 + 1e-6 * strategy.rank), 20)
+                train(step, X + strategy.rank)
+
+
+@pytest.mark.slow
+def test_weights_may_differ_on_purpose_by_one_ranks_training_or_by_rounding():
+    output = run_on_ranks(run_loops_that_may_differ, Layout(2, 1, "mpi"), 120)
+    assert output.count(DIFFERENT_AT_EXIT) == 3
 
 
 @pytest.mark.essential

@@ -165,3 +165,28 @@ def test_rank_0_saves_a_checkpoint_alone():
             assert float(step(tf.ones(4))) == 1
             if strategy.is_chief:
                 manager.save()
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+@on_ranks(TWO)
+def test_a_round_of_a_sync_policy_compares_assignments():
+    def fit(callback):
+        model.fit(X, X * np.arange(8)[:, None], 2, epochs=2, verbose=0, callbacks=[callback])
+
+    def halve(index, logs=None):
+        model.weights[0].assign(model.weights[0] / 2)
+
+    for sync in (tfdist.sync.LocalSGD(2), tfdist.sync.BoundedStaleness(1)):
+        with tfdist.HierarchicalStrategy(sync=sync).scope():
+            model = create_model()
+            fit(setting_rate(model, 0.25))
+            # Within a round, each rank halves weights of its own.
+            fit(keras.callbacks.LambdaCallback(on_train_batch_end=halve, on_epoch_end=halve))
+            with pytest.raises(RankMismatchError, match="learning_rate.*not assigned on rank 1"):
+                fit(tfdist.callbacks.RankZeroOnly(setting_rate(model, 0.125)))
+        with tfdist.HierarchicalStrategy(sync=sync).scope():
+            model = create_model()
+            between_epochs = keras.callbacks.LambdaCallback(on_epoch_end=halve)
+            with pytest.raises(RankMismatchError, match="kernel.*not assigned on rank 1"):
+                fit(tfdist.callbacks.RankZeroOnly(between_epochs))

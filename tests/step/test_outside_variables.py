@@ -155,3 +155,26 @@ def test_a_rank_may_trace_again_within_the_first_round():
         on_train_batch_end=lambda batch, logs: beta.assign(beta / 2)
     )
     fit(student_of(lambda y: beta * y), callbacks=[anneal])
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_variable_that_only_rank_0_logs_hides_no_other():
+    strategy = tfdist.distribute()
+    is_chief = strategy.is_chief
+    logged = tf.Variable(7.0, trainable=False)
+    beta = tf.Variable(1.0 + strategy.rank, trainable=False)
+
+    class Custom(keras.Sequential):
+        def train_step(self, data):
+            x, y = data
+            if is_chief:
+                tf.print(logged)
+            return super().train_step((beta * x, y))
+
+    model = Custom([keras.Input((2,)), dense(2, 1)])
+    model.compile("sgd", "mse")
+    with is_refused():
+        fit(model)
+    beta.assign(1.0)
+    fit(model)

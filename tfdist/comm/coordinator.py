@@ -37,8 +37,6 @@ _REQUEST = 2**42
 # A third counts the ranks with a fingerprint, those that stop training, and those that got SIGINT.
 _STOPPING = 2**21
 _INTERRUPTED = 2**42
-# The value of the last barrier counts the ranks that send a checksum, and sums their checksums.
-_CHECKSUM = 2**21
 _ANNOUNCED = "announce: "  # begins the text of a request that needs no serving
 # Process-wide: `sys.excepthook` reports an uncaught exception to all of these.
 _coordinators: list["Coordinator"] = []
@@ -80,6 +78,9 @@ class Coordinator:
         were_all_interrupted: Whether Ctrl-C has ended the last Keras method on all ranks together.
         weights_checksum: Returns a checksum of the weights that were trained outside of steps,
             which ranks compare when they leave.
+        check_weights: Called on all ranks with `gather_texts` if those checksums differ. If it
+            raises `RankMismatchError`, the process exits with an error.
+        has_refused_weights: Whether it has raised.
         next_batch: A hash of up to 40 bits that describes the batch that this rank has read ahead.
         common_next_batch: That hash if all ranks had it, as of the last barrier; otherwise 0.
         state: A text that describes what this rank has changed since its last step.
@@ -116,6 +117,8 @@ class Coordinator:
         self.has_join_request: Callable[[], bool] = lambda: False
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.weights_checksum: Callable[[], int] = lambda: 0
+        self.check_weights: Callable[[Callable[[str], list[str]]], None] = lambda gather: None
+        self.has_refused_weights = False
         self.data = DataReport(
             str,
             lambda fingerprints, _: (
@@ -252,16 +255,21 @@ class Coordinator:
                 _log.error("%s", error)
 
     def _leave_and_compare(self, reason: str) -> None:
-        """Enters the last barrier, and warns if undistributed loops have left different weights."""
+        """Enters the last barrier, and compares the weights that undistributed loops have left."""
         if self._failure or self.is_elastic or self.monitor.interrupt.reason:
             self._exchange(reason, leaves=True)
             return
-        checksum = self.weights_checksum() % _CHECKSUM
-        packed = self._exchange(reason, checksum * _CHECKSUM + 1, leaves=True)
-        total, count = divmod(packed, _CHECKSUM)
-        if count < self._control.size:  # A rank has failed, and sent no checksum.
+        self.state = str(self.weights_checksum())
+        count = self._exchange(reason, 1, leaves=True)
+        # A rank that has failed is not counted, and has sent no checksum.
+        if count < self._control.size or self.is_state_equal:
             return
-        if self._control.rank == 0 and total != checksum * count:
+        try:
+            self.check_weights(self.gather_texts)
+        except RankMismatchError:
+            self.has_refused_weights = True
+            raise
+        if self._control.rank == 0:
             _log.warning(
                 "The ranks end with different weights: an undistributed training loop ran on some "
                 "of them only, or with different data, initial values or rounding. To train one "
@@ -525,6 +533,17 @@ class Coordinator:
                 self._failure,
             )
             self._control.abort()
+
+
+# Registered before any strategy exists, so it runs after this rank has left the job.
+@atexit.register
+def _exit_if_refused() -> None:
+    """Sets the exit code, which an exit handler can do only by ending the process."""
+    if any(coordinator.has_refused_weights for coordinator in _coordinators):
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError, ValueError):  # the script may have closed it
+                stream.flush()
+        os._exit(1)
 
 
 def _to_serve(requests: Sequence[str]) -> list[str]:

@@ -288,6 +288,7 @@ class ElasticRecovery(ScriptProgress):
         topology = Topology(hosts, tuple(devices.tolist()))
         self._group.reconfigure(World(control.rank, topology, is_elastic=True))
         self._coordinator.reconfigure()
+        self._runner.initial_values.assignments.skip_comparison()
         if self._residuals.reconfigure() or self._group.has_constants:
             self.num_retraces += 1
         self._group.has_constants = False
@@ -360,6 +361,7 @@ class ElasticRecovery(ScriptProgress):
                 callback.load_job_state(state)
             else:
                 self._state.send(variables, self._state.values_of(variables), control, 0)
+        self._runner.initial_values.assignments.admit(_replicated_state(callback.model))
         self._runner.initial_values.forget_optimizer_state(callback.model)
 
     def _refuse_workers(self, reason: str) -> None:

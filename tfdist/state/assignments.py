@@ -45,6 +45,9 @@ class Assignments:
         self._numbers = itertools.count()
         self._metrics = weakref.WeakValueDictionary[int, tf.Variable]()
         self._changed = weakref.WeakValueDictionary[int, tf.Variable]()  # by `handle_id`
+        self._recorded = weakref.WeakValueDictionary[int, tf.Variable]()  # also restored ones
+        self._first_number = 0  # of the variables that the present ranks have in common
+        self._is_stale = False
 
     @contextlib.contextmanager
     def recording(self, variable: tf.Variable) -> Iterator[None]:
@@ -52,12 +55,13 @@ class Assignments:
 
         An assignment that restores the value that all ranks had does not count as a change.
         """
-        if not self._is_tracking or not _must_be_equal(variable):
+        if not self._is_tracking or not self._must_be_equal(variable):
             yield
             self.record_metric(variable)
             return
         info = _AssignmentInfo(variable)
         key = handle_id(variable)
+        self._recorded[key] = variable
         if key not in self._changed:
             current = _first_elements(variable)
             # Unless a step has written it, changes that each look like rounding must add up.
@@ -77,7 +81,9 @@ class Assignments:
 
     def record_metric(self, variable: tf.Variable) -> None:
         """Notes that a variable was assigned, if it holds a metric's state."""
-        if self._is_tracking and total_of(variable) is not None:
+        # A worker that joins has traced fewer steps than the rest, so it numbers metrics otherwise.
+        is_elastic = self._group.global_world.is_elastic
+        if self._is_tracking and not is_elastic and total_of(variable) is not None:
             self._metrics[id(variable)] = variable
 
     def record_update(self, weights: Sequence[tf.Variable]) -> None:
@@ -85,7 +91,7 @@ class Assignments:
 
         Reading every weight would slow down the loop, and other gradients change them all.
         """
-        if self._is_tracking and weights and _must_be_equal(last := weights[-1]):
+        if self._is_tracking and weights and self._must_be_equal(last := weights[-1]):
             self._changed[handle_id(last)] = last
             _forget_values(last)
             _AssignmentInfo(last).assigned_elements = _first_elements(last)
@@ -98,6 +104,25 @@ class Assignments:
             self._metrics.pop(id(variable), None)
             if self._changed:
                 self._changed.pop(handle_id(variable), None)
+
+    def admit(self, variables: Iterable[tf.Variable]) -> None:
+        """Tracks only the variables that joining workers receive, and those that are marked later.
+
+        Such workers have run other parts of the script than the rest.
+        """
+        self._first_number = next(self._numbers)
+        self.mark_equal(variables)
+
+    def clear(self) -> None:
+        """Forgets all assignments so far. Every rank must call it before the same comparison."""
+        self.confirm([*self._changed.values(), *self._recorded.values()])
+
+    def skip_comparison(self) -> None:
+        """Makes the next comparison drop the record, after an elastic job's ranks have changed.
+
+        Only some ranks may have finished the last comparison, or run the last callbacks.
+        """
+        self._is_stale = True
 
     def take_metrics(self, variables: Mapping[int, tf.Variable]) -> list[int]:
         """Returns the keys of the metric `variables` that were assigned, and clears that record."""
@@ -112,6 +137,9 @@ class Assignments:
 
         Unless `handles` is None, only variables whose `handle_id` is in it are returned.
         """
+        if self._is_stale:
+            self._is_stale = False
+            self.clear()
         variables = [one for key, one in self._changed.items() if handles is None or key in handles]
         return sorted(variables, key=lambda variable: _AssignmentInfo(variable).shared_number or 0)
 
@@ -123,9 +151,11 @@ class Assignments:
 
     @property
     def _is_tracking(self) -> bool:
-        world = self._group.global_world
-        # A worker that joins has run other parts of the script than the rest.
-        return world.size > 1 and not world.is_elastic and tf.executing_eagerly()
+        return self._group.global_world.size > 1 and tf.executing_eagerly()
+
+    def _must_be_equal(self, variable: tf.Variable) -> bool:
+        number = _AssignmentInfo(variable).shared_number
+        return number is not None and number >= self._first_number and is_comparable(variable)
 
 
 def handle_id(variable: tf.Variable) -> int:
@@ -162,10 +192,6 @@ def is_comparable(variable: tf.Variable) -> bool:
     # Ranks may draw other random numbers, as when only rank 0 generates samples.
     is_seed = any(name in variable.name for name in _GENERATOR_STATES)
     return is_real and not is_seed and total_of(variable) is None and bool(replicated([variable]))
-
-
-def _must_be_equal(variable: tf.Variable) -> bool:
-    return _AssignmentInfo(variable).shared_number is not None and is_comparable(variable)
 
 
 def _first_elements(variable: tf.Variable) -> np.ndarray:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import gc
+import itertools
+import json
 import logging
 import weakref
+import zlib
+from collections.abc import Iterable
+from typing import NamedTuple
 
 import numpy as np
 import tensorflow as tf
@@ -24,6 +30,7 @@ from tfdist._compat.variables import (
     training_variables_of,
 )
 from tfdist.cluster.notice import notice
+from tfdist.comm.comparison import GatherTexts
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import RankMismatchError
 from tfdist.state.assignments import Assignments, portable_name
@@ -31,26 +38,65 @@ from tfdist.state.broadcast import broadcast_variables
 from tfdist.state.checksums import checksum, checksums_by_copy
 from tfdist.state.chunks import view_of
 from tfdist.state.store import assign, replicated
-from tfdist.state.summaries import are_alike, summarize_variable
+from tfdist.state.summaries import are_alike, summarize_variable, Summary
 
 _log = logging.getLogger(__name__)
 # The words of each variable that a comparison reads if a thorough one follows anyway.
 _COMPARED = 1024
+# After so many updates, other data shows in the weights, while rounding errors have yet to grow.
+_EARLY_UPDATES = 10
+
+
+@dataclasses.dataclass
+class _Updated:
+    """A weight that is trained outside of steps.
+
+    Attributes:
+        reference: The variable.
+        copy: Its first copy, which outlives a deleted model until its checksum is taken.
+        num_updates: How many updates have begun.
+        early: Its value after `_EARLY_UPDATES` of them.
+    """
+
+    reference: weakref.ref[tf.Variable]
+    copy: tf.Variable
+    num_updates: int = 0
+    early: Summary | None = None
+
+
+class _Training(NamedTuple):
+    """Sums over the weights that a rank has trained, which do not depend on their order."""
+
+    shapes: int = 0
+    checksum: int = 0
+    early: tuple[float, ...] = ()
+
+    def plus(self, weights: Iterable[_Updated]) -> _Training:
+        shapes, total, early = self.shapes, self.checksum, self.early
+        for weight in weights:
+            summary = weight.early or summarize_variable(weight.copy)
+            shapes += zlib.crc32(repr(summary.shape).encode())
+            total += checksum([weight.copy])
+            early = tuple(map(sum, itertools.zip_longest(early, summary.numbers, fillvalue=0.0)))
+        return _Training(shapes, total, early)
+
+    def differs_from(self, other: _Training) -> bool:
+        """Returns whether the weights have differed early by more than rounding, and still do."""
+        ours, theirs = (Summary("float32", [], list(one.early)) for one in (self, other))
+        return self.checksum != other.checksum and not are_alike(ours, theirs)
 
 
 class UndistributedUpdates:
     """Tracks the weights that this rank has trained outside of steps, until ranks compare them.
 
-    No method communicates, since other ranks may not run the same loop.
+    Only `check_same_training` communicates, since other ranks may not run the same loop.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self._group = group
         self._has_warned = False
-        # Each variable and its first copy, by the copy's id. The copy outlives a deleted model
-        # until its checksum is taken.
-        self._updated: dict[int, tuple[weakref.ref[tf.Variable], tf.Variable]] = {}
-        self._checksum_of_deleted = 0
+        self._updated: dict[int, _Updated] = {}  # by the id of the first copy
+        self._deleted = _Training()
 
     def record(self, variables: list[tf.Variable]) -> None:
         """Notes that an optimizer is about to update variables, and warns the first time."""
@@ -66,7 +112,10 @@ class UndistributedUpdates:
             self._release_deleted()
             for variable in replicated(variables):
                 copy = first_copy(variable)
-                self._updated[id(copy)] = (weakref.ref(variable), copy)
+                weight = self._updated.setdefault(id(copy), _Updated(weakref.ref(variable), copy))
+                if weight.num_updates == _EARLY_UPDATES:
+                    weight.early = summarize_variable(copy)
+                weight.num_updates += 1
 
     def trained(self, variables: list[tf.Variable]) -> list[tf.Variable]:
         """Returns those of `variables` that this rank has trained outside of steps."""
@@ -82,19 +131,34 @@ class UndistributedUpdates:
 
     def checksum(self) -> int:
         """Returns a 32-bit checksum of the tracked weights; 0 if there are none."""
-        tracked = [copy for _, copy in self._updated.values()]
-        return (self._checksum_of_deleted + _checksum(tracked)) % 2**32
+        tracked = sum(checksum([weight.copy]) for weight in self._updated.values())
+        return (self._deleted.checksum + tracked) % 2**32
+
+    def check_same_training(self, gather: GatherTexts) -> None:
+        """Raises if ranks have trained weights of the same shapes to different values.
+
+        This is a collective: every rank must call it. Ranks that have trained other shapes, or
+        nothing, have run another program.
+        """
+        first_by_shapes: dict[int, _Training] = {}
+        ranks = []
+        for rank, text in enumerate(gather(json.dumps(self._deleted.plus(self._updated.values())))):
+            training = _Training(*json.loads(text))
+            if training.differs_from(first_by_shapes.setdefault(training.shapes, training)):
+                ranks.append(rank)
+        if ranks:
+            raise RankMismatchError(
+                "The ranks end with different weights: each has trained a model of its own in an "
+                "undistributed loop, as on its own part of the data. To train one model, decorate "
+                "the loop's step with @tfdist.data_parallel. If the models differ on purpose, pass "
+                'check_input="off".',
+                ranks=ranks,
+            )
 
     def _release_deleted(self) -> None:
-        for key, (reference, copy) in list(self._updated.items()):
-            if reference() is None:
-                self._checksum_of_deleted += _checksum([copy])
-                del self._updated[key]
-
-
-def _checksum(variables: list[tf.Variable]) -> int:
-    """Returns a checksum that does not depend on the order of the variables."""
-    return sum(checksum([variable]) for variable in variables)
+        for key, weight in list(self._updated.items()):
+            if weight.reference() is None:
+                self._deleted = self._deleted.plus([self._updated.pop(key)])
 
 
 class InitialValues:

@@ -339,20 +339,30 @@ class StepRunner:
         self, variable: tf.Variable
     ) -> contextlib.AbstractContextManager[None]:
         """Returns the context of an assignment that the next step compares between the ranks."""
-        # Between local steps, the ranks' variables differ anyway.
-        if self.compares_values and not (self.sync.has_local_steps and current_call()):
+        if self.compares_values and tf.executing_eagerly() and not self._may_differ(variable):
             return self.initial_values.assignments.recording(variable)
         return contextlib.nullcontext()
+
+    def _may_differ(self, variable: tf.Variable) -> bool:
+        """Returns whether the sync policy lets ranks assign a variable different values now."""
+        if not self.sync.has_local_steps or current_call() is None:
+            return False
+        if self.sync.is_asynchronous or self.sync.has_client_data:
+            return True
+        if variable.trainable:
+            return self.sync.steps > 0  # a round has begun
+        # Statistics and optimizer state are local, unlike settings such as a learning rate.
+        return variable.shape.rank != 0 or not variable.dtype.is_floating
 
     def _add_comparison(self, step: Step) -> None:
         """Makes the step's barrier, or that of its round, compare the ranks' constants."""
         if not self.compares_values or self.sync.has_client_data:
             return
         step.comparison = StepComparison(self.agreement, step.name)
-        if self.group.in_local_step:
+        is_local = self.group.in_local_step
+        step.comparison.watch(self.initial_values.assignments, step.model, is_local=is_local)
+        if is_local:
             self.group.round_comparison = step.comparison
-        else:
-            step.comparison.watch(self.initial_values.assignments, step.model)
 
     def _record_outside_variables(self, step: Step) -> None:
         """Has a traced step compare the variables that it uses besides those of its model."""

@@ -122,8 +122,12 @@ def assemble(options: Options) -> Assembly:
     )
     runner = StepRunner(ProcessGroup(world, checked, executor), options)
     coordinator.weights_checksum = runner.initial_values.undistributed.checksum
+    if options.checks_input:
+        coordinator.check_weights = runner.initial_values.undistributed.check_same_training
     # A worker that joins may end a round before it has traced a step.
-    runner.group.round_comparison = StepComparison(runner.agreement, "The step")
+    comparison = StepComparison(runner.agreement, "The step")
+    comparison.watch(runner.initial_values.assignments, None, is_local=True)
+    runner.group.round_comparison = comparison
     coordinator.data = DataReport(runner.inputs.describe, explain_difference)
     runner.inputs.scatter = BackgroundScatter(control, coordinator)
     runner.inputs.knows_rank = knows_rank

@@ -199,6 +199,7 @@ class StepComparison:
         self._outside_values: Sequence[Value] = ()
         self._assignments: Assignments | None = None
         self._handles: set[int] | None = None  # of the variables that the step uses, if known
+        self._is_local = False
         self._changed: list[tf.Variable] = []
         self._assigned = Assigned()
         self._checker = checker
@@ -211,9 +212,15 @@ class StepComparison:
         self._after_draws: int | None = None
         self._random_state = b"" if tf.executing_eagerly() else random_state().tobytes()
 
-    def watch(self, assignments: Assignments, model: keras.Model | None) -> None:
-        """Also compares what the ranks assign between steps to variables that this one uses."""
+    def watch(self, assignments: Assignments, model: keras.Model | None, *, is_local: bool) -> None:
+        """Also compares what the ranks assign between steps to variables that this one uses.
+
+        A local step compares no metrics, and no variables until it is known to use them.
+        """
         self._assignments = assignments
+        self._is_local = is_local
+        if is_local:
+            self._handles = set()
         if model is not None and tf.executing_eagerly():
             variables, _ = variables_and_rate(model)
             self._handles = set(map(handle_id, variables))
@@ -242,7 +249,7 @@ class StepComparison:
         if self._assignments is not None:
             self._changed = self._assignments.changed(self._handles)
             self._assigned = Assigned(
-                self._assignments.take_metrics(self.metrics.variables),
+                self._assignments.take_metrics({} if self._is_local else self.metrics.variables),
                 [(portable_name(one), summarize(assigned_value(one))) for one in self._changed],
             )
         is_due = self._checker.is_due(norm) or self._is_new_trace or bool(self._assigned.metrics)
@@ -283,9 +290,9 @@ class StepComparison:
         assigned = [Assigned(*status.assigned) for status in statuses]  # JSON has made lists
         self.metrics.compare(assigned)
         check_assigned_values(assigned)
-        # If this rank has nothing to compare, no variable is common to all.
+        common = check_values([status.outside for status in statuses])
         if self.outside is not None:
-            self.outside.confirm(check_values([status.outside for status in statuses]))
+            self.outside.confirm(common)
         self._checker.has_drawn_alone = _has_drawn_alone(statuses)
         if _are_traces_comparable(statuses):
             self._compare_constants(statuses, gather)

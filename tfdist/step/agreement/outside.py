@@ -100,16 +100,16 @@ def check_values(by_rank: Sequence[Sequence[Value]]) -> list[_Kind]:
 
     A kind is a dtype with a shape. Names may differ between a loaded network and one that was
     built, so variables are paired by dtype, shape and age. Ranks have unequal numbers of a kind if
-    one logs a variable of its own, or has just joined an elastic job; that kind is left out.
+    one logs a variable of its own, or has just joined an elastic job. The values of such a kind
+    are compared as far as `_mismatches` can, but it is not returned.
     """
     first, *others = map(_by_kind, by_rank)
     common = [kind for kind in first if all(len(one[kind]) == len(first[kind]) for one in others)]
     for rank, other in enumerate(others, 1):
         lines = [
             f"{ours.name}: {ours.summary} on rank 0, {theirs.summary} on rank {rank}"
-            for kind in common
-            for ours, theirs in zip(first[kind], other[kind], strict=True)
-            if not are_alike(ours.summary, theirs.summary)
+            for kind in first
+            for ours, theirs in _mismatches(first[kind], other[kind])
         ]
         if lines:
             raise RankMismatchError(
@@ -120,6 +120,23 @@ def check_values(by_rank: Sequence[Sequence[Value]]) -> list[_Kind]:
                 differences=lines[:MAX_LINES],
             )
     return common
+
+
+def _mismatches(ours: Sequence[Value], theirs: Sequence[Value]) -> list[tuple[Value, Value]]:
+    """Returns the pairs of two ranks' variables of one kind that differ.
+
+    If one rank has more variables, each of the other rank's must be like any of them.
+    """
+
+    def is_among(value: Value, others: Sequence[Value]) -> bool:
+        return any(are_alike(value.summary, other.summary) for other in others)
+
+    pairs = zip(ours, theirs, strict=False)
+    if len(ours) < len(theirs):
+        return [(one, other) for one, other in pairs if not is_among(one, theirs)]
+    if len(ours) > len(theirs):
+        return [(one, other) for one, other in pairs if not is_among(other, ours)]
+    return [(one, other) for one, other in pairs if not is_among(one, [other])]
 
 
 def _by_kind(values: Sequence[Value]) -> dict[_Kind, list[Value]]:

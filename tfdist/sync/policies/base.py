@@ -320,6 +320,7 @@ class LocalStepPolicy(SyncPolicy, Recoverable):
         """
         if "round" not in saved:
             return
+        self._runner.initial_values.assignments.clear()  # each rank has loaded its own weights
         tag = self._checkpoint_tag()
         if str(saved.get("way", tag)) == tag:
             self._restore(model, saved)
