@@ -19,6 +19,7 @@ from tfdist._compat.patches import Patch, patch
 from tfdist.cluster.events import Kind, tell_wrapper
 from tfdist.cluster.settings import differences
 from tfdist.comm.backends.control_plane import ControlPlane
+from tfdist.comm.exit_code import fail_at_exit
 from tfdist.comm.health.consistency import are_equal, describe_error, mismatch, SAME_STEPS, terms
 from tfdist.comm.health.monitor import Monitor, Wait
 from tfdist.errors import RankMismatchError
@@ -80,7 +81,6 @@ class Coordinator:
             which ranks compare when they leave.
         check_weights: Called on all ranks with `gather_texts` if those checksums differ. If it
             raises `RankMismatchError`, the process exits with an error.
-        has_refused_weights: Whether it has raised.
         next_batch: A hash of up to 40 bits that describes the batch that this rank has read ahead.
         common_next_batch: That hash if all ranks had it, as of the last barrier; otherwise 0.
         state: A text that describes what this rank has changed since its last step.
@@ -118,7 +118,6 @@ class Coordinator:
         self.serve: Callable[[Sequence[str]], None] = lambda requests: None
         self.weights_checksum: Callable[[], int] = lambda: 0
         self.check_weights: Callable[[Callable[[str], list[str]]], None] = lambda gather: None
-        self.has_refused_weights = False
         self.data = DataReport(
             str,
             lambda fingerprints, _: (
@@ -267,7 +266,7 @@ class Coordinator:
         try:
             self.check_weights(self.gather_texts)
         except RankMismatchError:
-            self.has_refused_weights = True
+            fail_at_exit()
             raise
         if self._control.rank == 0:
             _log.warning(
@@ -533,17 +532,6 @@ class Coordinator:
                 self._failure,
             )
             self._control.abort()
-
-
-# Registered before any strategy exists, so it runs after this rank has left the job.
-@atexit.register
-def _exit_if_refused() -> None:
-    """Sets the exit code, which an exit handler can do only by ending the process."""
-    if any(coordinator.has_refused_weights for coordinator in _coordinators):
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):  # the script may have closed it
-                stream.flush()
-        os._exit(1)
 
 
 def _to_serve(requests: Sequence[str]) -> list[str]:
