@@ -39,7 +39,7 @@ class ScriptState:
         self._callbacks = [one for one in fit_callbacks() if id(one) not in skipped]
         captures_of(model).watches_eager_steps = True
         if self._runner.group.global_world.may_be_chief:
-            callback_attributes.begin(self._callbacks)
+            callback_attributes.begin(self._callbacks, excluded)
             callback_attributes.exclude(one for one in fit_callbacks() if id(one) in skipped)
 
     @property

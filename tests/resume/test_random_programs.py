@@ -8,11 +8,11 @@ import os
 import pathlib
 import random
 
-import keras
 import numpy as np
 import pytest
 
 import tfdist
+from tests.support.callbacks.checkpoint_and_resume import unsaved
 from tests.support.harness import Layout, run_on_ranks
 from tests.support.step.random_extensions import built, drawn, MAX_REFUSED, X, Y
 from tfdist.callbacks import CheckpointAndResume
@@ -29,9 +29,7 @@ def train(strategy, program, folder):
         model, behaviors = built(program)
     checkpoint = CheckpointAndResume(folder, keep=99, every_steps=1, restore_history=True)
     steps = []
-    counter = keras.callbacks.LambdaCallback(
-        on_train_batch_end=lambda batch, logs: steps.append(batch)
-    )
+    counter = unsaved(on_train_batch_end=lambda batch, logs: steps.append(batch))
     x, y = X[: program.samples], Y[: program.samples]
     history = model.fit(x, y, program.batch_size, 2, verbose=0, callbacks=[checkpoint, counter])
     state = [variable.numpy() for one in behaviors for variable in (one.count, one.value)]
