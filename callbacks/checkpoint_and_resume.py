@@ -25,6 +25,7 @@ from tfdist.callbacks._parts.input_order import InputOrder
 from tfdist.callbacks._parts.resumption import (
     best_weights,
     callbacks_of,
+    check_other_disks,
     choose_checkpoint,
     is_over,
     Resumption,
@@ -74,10 +75,11 @@ class CheckpointAndResume(ControlCallback):
     list. A state with NaN or infinity is not written, so the last good one stays.
 
     A checkpoint also holds every other variable and optimizer that the training step uses, and the
-    attributes that your own callbacks change. A callback can choose its state with `get_state()`,
-    which returns a dictionary of plain values, and `set_state(state)`.
+    attributes, closures and globals that your own callbacks change. A callback can choose its state
+    with `get_state()`, which returns a dictionary of plain values, and `set_state(state)`.
 
-    A checkpoint is refused if it is from other data, or from another `fit` of this process.
+    A checkpoint is refused if it is from other data, or from another `fit` of this process, or if
+    the script has changed a constant learning rate.
 
     If a run resumes with a different number of ranks, Q, then rank q gets the sum of the per-rank
     state of the earlier ranks q, q + Q, q + 2 Q ...
@@ -102,14 +104,15 @@ class CheckpointAndResume(ControlCallback):
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
             links.
         allow_changes: Whether to continue from the newest checkpoint even if it is from other data,
-            from data in another order, or from another `fit`. Defaults to `False`.
+            from data in another order, or from another `fit`, or replaces a learning rate that the
+            script has changed. Defaults to `False`.
         exclude: Callbacks, and variables, layers or optimizers outside the model, that are neither
             saved nor restored. Defaults to none.
 
     Raises:
         ValueError: If a number is out of range, or the URL is unsupported; in `fit`, if the
-            directory holds checkpoints of another run or of a newer tfdist, or only damaged ones.
-            Nothing is overwritten.
+            directory holds checkpoints of another run or of a newer tfdist, or only damaged ones,
+            or if only other hosts than rank 0's have checkpoints in it. Nothing is overwritten.
         UnsupportedError: After the first step or at the first save, if some state cannot be saved.
         CheckpointError: On all ranks, at the next save or the end of `fit`, if a write has failed;
             it is also an `OSError`. Before the first step, if the directory has no checkpoint and
@@ -248,6 +251,7 @@ class CheckpointAndResume(ControlCallback):
         checkpoints = intact(storage, sizes, runner.group)
         latest = choose_checkpoint(checkpoints, order, directory, allows_changes=self.allow_changes)
         if latest is None:
+            check_other_disks(storage, runner.group)
             share_rules(self.model)
             identity.begin(None)
             self._writer.check_writable()
@@ -413,7 +417,12 @@ class CheckpointAndResume(ControlCallback):
             self._writer.wait()
 
     def save_now(self, position: TrainingPosition) -> bool:
-        """Saves a checkpoint at the position where a `fit` ends, waits for it, and returns True."""
+        """Saves a checkpoint at the position where a `fit` ends, and waits for it.
+
+        Returns False outside of a `fit`, where nothing is saved.
+        """
+        if self._writer is None:
+            return False
         self._save(position, waits=True)
         return True
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import logging
+import socket
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -26,13 +28,15 @@ from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks, running_fit
 from tfdist.pipeline.draining import restoring
 from tfdist.state import callback_states
-from tfdist.state.checkpoint_file import About, READABLE_FORMATS, Shard
+from tfdist.state.checkpoint_file import About, committed, READABLE_FORMATS, Shard
 from tfdist.state.checkpoint_reader import Checkpoint
+from tfdist.state.checkpoint_writer import all_gather_json
 from tfdist.state.metric_state import restore_metrics
 from tfdist.state.outside.saving import build_model_optimizers
 from tfdist.state.position import TrainingPosition
 from tfdist.state.random_states import random_state, set_random_state
 from tfdist.state.seeds import get_input_seed, set_input_seed
+from tfdist.state.storage import Storage, StorageError
 from tfdist.state.store import Snapshot
 from tfdist.state.training_state import (
     check_rates,
@@ -228,8 +232,11 @@ class Resumption:
             self._check_shuffles()
 
     def _check_shuffles(self) -> None:
-        continues_pass = self.position.read and not self.is_over
-        if continues_pass and self._shuffles.has_lost_pass and not self._allows_changes:
+        """Raises on all ranks if any has lost the order of its pass. This is a collective."""
+        if not self.position.read or self.is_over or self._allows_changes:
+            return
+        has_lost = int(self._shuffles.has_lost_pass)
+        if int(self._runner.group.barrier(lambda: "check the order of the data", has_lost)):
             raise CheckpointError(
                 "The checkpoint is from within a pass over the data, whose order cannot be "
                 f"repeated, since {self._shuffles.cause}. In a new run, give that a dataset of its "
@@ -288,6 +295,31 @@ def choose_checkpoint(
             directory=directory,
         )
     return None
+
+
+def check_other_disks(storage: Storage, group: ProcessGroup) -> None:
+    """Raises if another rank finds a checkpoint in the folder in which rank 0 has found none.
+
+    This is a collective: every rank must call it.
+    """
+    found = None
+    if group.rank and not storage.is_remote:
+        with contextlib.suppress(StorageError):  # only rank 0 needs access
+            for name in committed(storage.names())[-1:]:
+                storage.check_readable([name])  # a network file system may list a deleted file
+                found = name, socket.gethostname()
+    everywhere = list(filter(None, all_gather_json(group, found, "look for checkpoints")))
+    if everywhere:
+        hosts = dict(everywhere)
+        name = committed(hosts)[-1]
+        raise CheckpointError(
+            "Rank 0 finds no checkpoint, but another rank has one on its own disk. To resume, copy "
+            "that host's directory to rank 0's host, or to shared storage, which you then pass as "
+            "`directory`. To start over, delete it or use another directory.",
+            directory=str(storage.location),
+            host=hosts[name],
+            checkpoint=name,
+        )
 
 
 def is_over(about: About) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import secrets
 import shlex
@@ -13,11 +14,15 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
+from tfdist._compat.optimizers.learning_rate import current_learning_rate, has_rate_variable
+from tfdist._compat.optimizers.nested import leaves
+from tfdist._compat.variables import optimizers_of
 from tfdist.cluster.settings import changes
 from tfdist.data.checks.summary import difference, has_arrays, Part, summarize, summarize_validation
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks
+from tfdist.integration.fit.ramped_input import array_batch_size
 from tfdist.state import job_seeds
 from tfdist.state.checkpoint_file import About
 from tfdist.step.runner import runner_of
@@ -32,7 +37,6 @@ _FIT_SETTINGS = ("class_weight", "shuffle")
 _CALLBACKS = "callbacks that steer training"
 # All ranks need them, but the weights of a finished run do not depend on them.
 _OBSERVERS = ("CheckpointAndResume", "NoiseScaleMonitor", "TerminateOnNaN")
-_DEFAULT_BATCH_SIZE = 32  # of Keras
 
 
 @dataclasses.dataclass
@@ -44,6 +48,7 @@ class _Fit:
     settings: dict[str, object]
     epochs: int
     has_finished: bool = False
+    final_rates: list[float] = dataclasses.field(default_factory=list)
 
 
 # The last one for each directory and run. In one process, a change cannot come from an edit of the
@@ -70,6 +75,7 @@ class RunIdentity:
         self._fit = _Fit(
             weakref.ref(model), weakref.ref(model.optimizer), settings, call.arguments["epochs"]
         )
+        self._rates = _constant_rates(model)  # the script's, since nothing is loaded yet
         # Now, since a `PyDataset` may choose other samples after each epoch.
         self._data = self._summarize()
         self._validation = self._summarize_validation()
@@ -84,6 +90,7 @@ class RunIdentity:
             "versions": _VERSION,
             "is_first_fit": self._is_first_fit,
             "replicas": self._replicas,
+            "learning_rates": {"script": self._rates, "saved": _constant_rates(self._call.model)},
         }
 
     def check(self, about: About, *, is_over: bool) -> None:
@@ -110,6 +117,8 @@ class RunIdentity:
             self._check_continues(earlier, is_over=is_over)
         if is_over:
             self._check_same_training(about, compares_model=earlier is None)
+        else:
+            self._check_rates(about, earlier)
 
     def _difference_of_data(self, about: About) -> str:
         run = about.get("run", {})
@@ -145,11 +154,7 @@ class RunIdentity:
         """
         if about.get("run", {}).get("versions") != _VERSION:
             return  # the configs of layers differ between versions
-        # A script may scale its learning rate, batch size and schedules by the size of the job.
-        has_same_size = (
-            about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
-            and about["run"].get("replicas", self._replicas) == self._replicas
-        )
+        has_same_size = self._has_same_size(about)
         names = (*_MODEL_SETTINGS, "optimizer") if has_same_size else _MODEL_SETTINGS
         saved = about.get("script", self._fit.settings)
         then, now = (
@@ -173,6 +178,42 @@ class RunIdentity:
                 changes=changed,
             )
 
+    def _has_same_size(self, about: About) -> bool:
+        """Returns whether the job has the size of that which wrote a checkpoint.
+
+        A script may scale its learning rate, batch size and schedules by that size.
+        """
+        return bool(
+            about["ranks"] == runner_of(self._call.model.distribute_strategy).group.size
+            and about["run"].get("replicas", self._replicas) == self._replicas
+        )
+
+    def _check_rates(self, about: About, earlier: _Fit | None) -> None:
+        """Raises if the script has set a constant learning rate that loading would replace."""
+        run = about.get("run", {})
+        stored = run.get("learning_rates")
+        if not stored or not self._has_same_size(about):
+            return
+        if earlier is None:
+            # A later `fit` of a script begins with whatever rates the one before has left.
+            expected = stored.get("script", []) if run.get("is_first_fit") else []
+        else:
+            is_same = earlier.optimizer() is self._call.model.optimizer
+            expected = earlier.final_rates if is_same else []
+        saved = stored.get("saved", [])
+        if not len(self._rates) == len(expected) == len(saved):
+            return
+        for rate, before, kept in zip(self._rates, expected, saved, strict=True):
+            if not any(math.isclose(rate, other, rel_tol=1e-6) for other in (before, kept)):
+                raise CheckpointError(
+                    "The script has changed its learning rate, but training would resume with the "
+                    "checkpoint's. To change the rate of this run, undo that and add a "
+                    "LearningRateScheduler; for a new run, use another directory. To continue "
+                    "with the checkpoint's rate, pass allow_changes=True.",
+                    directory=self._directory,
+                    changes=changes({"learning_rate": before}, {"learning_rate": rate}),
+                )
+
     def _may_be_of_later_fit(self, about: About) -> bool:
         """Returns whether the checkpoint may be from a later `fit` of the same script.
 
@@ -191,6 +232,7 @@ class RunIdentity:
 
     def finish(self) -> None:
         self._fit.has_finished = True
+        self._fit.final_rates = _constant_rates(self._call.model)
 
     def _key(self, run: str) -> tuple[str, str]:
         return os.path.realpath(self._directory), run
@@ -230,6 +272,12 @@ def seeds_advice(directory: str, about: About) -> str:
     )
 
 
+def _constant_rates(model: keras.Model) -> list[float]:
+    """Returns the learning rates that are variables, and so are replaced by a checkpoint's."""
+    optimizers = [leaf for optimizer in optimizers_of(model) for leaf in leaves(optimizer)]
+    return [current_learning_rate(one) for one in optimizers if has_rate_variable(one)]
+
+
 def _fit_settings(script: About, batch_size: int | None, *, has_same_size: bool) -> About:
     """Returns the arguments of `fit` that decide the weights, from a script's settings."""
     arguments = script.get("fit", {})
@@ -240,7 +288,7 @@ def _fit_settings(script: About, batch_size: int | None, *, has_same_size: bool)
         type(callback).__name__ for callback in fit_callbacks() if hasattr(callback, "save_now")
     ]
     return settings | {
-        "batch_size": batch_size or _DEFAULT_BATCH_SIZE,
+        "batch_size": array_batch_size(None, batch_size, None),  # or Keras's default
         "steps_per_epoch": arguments.get("steps_per_epoch"),
         "callbacks": [
             callback

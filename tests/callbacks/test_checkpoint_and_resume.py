@@ -312,7 +312,11 @@ def test_the_resume_position_and_changed_settings_are_logged(tmp_path, caplog):
         f"4 of 4 epochs are done, according to {tmp_path}/epoch-000004.tfdist. "
         "Raise `epochs` to continue, or use another directory to start over."
     ]
-    (line,) = logged(5, optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8))
+    (line,) = logged(
+        5,
+        optimizer=lambda: keras.optimizers.SGD(0.3, momentum=0.8),
+        settings={"allow_changes": True},
+    )
     assert "the script has changed: optimizer.learning_rate was 0.1, is 0.3; " in line
     assert "optimizer.momentum was 0.9, is 0.8. The checkpoint's learning rate is kept" in line
 

@@ -322,3 +322,19 @@ def test_an_epoch_is_repeated_if_a_callback_has_reshuffled_its_data(tmp_path):
         look = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_, data=data: next(iter(data)))
         counts = train(strategy, tmp_path, {"x": data}, stop=stop, others=[look])
     assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_an_order_that_one_rank_has_lost_is_refused_on_all():
+    strategy = tfdist.HierarchicalStrategy()
+
+    def start(*, looks, stop=None):
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+        data = samples.shuffle(SAMPLES, 1).shuffle(8, 2).batch(8)
+        look = keras.callbacks.LambdaCallback(on_epoch_begin=lambda *_: looks and next(iter(data)))
+        train(strategy, "run", {"x": data}, stop=stop, others=[look])
+
+    start(looks=False, stop=(0, 3))
+    with refused(CheckpointError, epoch=0, batches_read=3):
+        start(looks=strategy.rank == 1)

@@ -1,5 +1,6 @@
 """A checkpoint of other data, or of another `fit`, is never resumed silently."""
 
+import os
 from unittest import mock
 
 import keras
@@ -8,10 +9,18 @@ import pandas as pd
 import pytest
 import tensorflow as tf
 
-from tests.support.callbacks.checkpoint_and_resume import crashed, model_of, run, sgd
+from tests.support.callbacks.checkpoint_and_resume import (
+    assert_same_weights,
+    crashed,
+    model_of,
+    run,
+    sgd,
+)
 from tests.support.errors import refused
+from tests.support.harness import Layout, run_on_ranks
 from tests.support.restarts import in_one_process
 from tests.support.training import some_data
+from tfdist import HierarchicalStrategy
 from tfdist._compat.inputs import py_dataset_class
 from tfdist.callbacks import CheckpointAndResume, LearningRateWarmup
 from tfdist.data.checks.summary import difference, summarize
@@ -302,3 +311,47 @@ def test_a_finished_run_on_per_rank_data_is_refused_with_another_batch_size(tmp_
     arguments["x"] = arguments["x"].unbatch().batch(6)
     with refused(CheckpointError, changes=["fit.batch_size was 12, is 6"]):
         fit_with(tmp_path, **arguments)
+
+
+def with_rate(rate):
+    return lambda: keras.optimizers.SGD(rate, momentum=0.9)
+
+
+def halving():
+    return keras.callbacks.LearningRateScheduler(lambda epoch, rate: float(rate) / 2)
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+def test_an_edited_learning_rate_is_refused_until_it_is_allowed(tmp_path):
+    run(tmp_path / "parts", 1, halving())
+    with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.01"]):
+        run(tmp_path / "parts", 2, halving(), optimizer=with_rate(0.01))
+    run(tmp_path / "parts", 2, halving())
+    settings = {"allow_changes": True}
+    parts, _ = run(tmp_path / "parts", 3, halving(), optimizer=with_rate(0.01), settings=settings)
+    assert_same_weights(parts, run(tmp_path / "whole", 3, halving())[0])
+
+
+@pytest.mark.slow
+def test_a_learning_rate_that_is_assigned_between_two_fits_is_refused(tmp_path):
+    model = model_of(sgd)
+    with in_one_process():
+        fit_with(tmp_path, model, epochs=1, others=[halving()])
+        assert fit_with(tmp_path, model, epochs=2, others=[halving()]) == [1]
+        model.optimizer.learning_rate = 0.1
+        with refused(CheckpointError, changes=["learning_rate was 0.025, is 0.1"]):
+            fit_with(tmp_path, model, epochs=3)
+
+
+def resume_with_a_scaled_rate():
+    folder, strategy = os.environ["FOLDER"], HierarchicalStrategy()
+    assert run(folder, 2, strategy=strategy, optimizer=with_rate(0.2))[1].epoch == [1]
+    with refused(CheckpointError, changes=["learning_rate was 0.2, is 0.3"]):
+        run(folder, 3, strategy=strategy, optimizer=with_rate(0.3))
+
+
+@pytest.mark.slow
+def test_a_learning_rate_may_follow_the_number_of_ranks(tmp_path):
+    run(tmp_path, 1)
+    run_on_ranks(resume_with_a_scaled_rate, Layout(2, 1, "mpi"), 120, {"FOLDER": str(tmp_path)})

@@ -1,14 +1,20 @@
 """A disk that ranks share, and a directory that two runs share."""
 
 import shutil
+import socket
 from unittest import mock
 
 import keras
 import numpy as np
 import pytest
 
-from tests.support.callbacks.checkpoint_and_resume import run
+from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, run
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tfdist import HierarchicalStrategy
+from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError
+from tfdist.state.position import TrainingPosition
 from tfdist.state.scratch_space import scratch_folder, ScratchBudget
 from tfdist.state.storage import storage_at
 
@@ -53,3 +59,22 @@ def test_a_file_that_another_run_has_cleaned_up_is_named(tmp_path):
     with mock.patch("tfdist.state.storage.sync", clean_up):
         with pytest.raises(CheckpointError, match="Another run is saving checkpoints"):
             storage_at(tmp_path).write_probe("probe")
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_checkpoints_that_only_another_host_has_are_refused():
+    strategy = HierarchicalStrategy()
+    run(f"host{strategy.rank}", 1, strategy=strategy)
+    moved = f"host{1 - strategy.rank}"
+    with refused(CheckpointError, checkpoint="epoch-000001.tfdist", host=socket.gethostname()):
+        run(moved, 2, strategy=strategy)
+    if strategy.is_chief:
+        shutil.copytree("host0", moved, dirs_exist_ok=True)
+    parts, history = run(moved, 2, strategy=strategy)
+    assert history.epoch == [1]
+    assert_same_weights(parts, run("whole", 2, strategy=strategy)[0])
+
+
+def test_nothing_is_saved_outside_of_a_fit(tmp_path):
+    assert not CheckpointAndResume(tmp_path).save_now(TrainingPosition(1, 0, 0, 0))

@@ -140,6 +140,7 @@ _PART = _record(
 _RUN = _record(
     {"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))},
     validation=_list_of(_PART),
+    learning_rates=_dict_of(_list_of(_is(float))),
 )
 _ORDER = _record(
     {
