@@ -48,16 +48,19 @@ def main() -> None:
         metrics=["accuracy"],
     )
     warmup_epochs = options.epochs * 5 / 90
+    throughput = images_per_second(options.batch_size)  # its times mean nothing after a restart
     model.fit(
         train,
         epochs=options.epochs,
         validation_data=validation,
         shuffle=False,
         callbacks=[
-            tfdist.callbacks.CheckpointAndResume(f"{options.out}/checkpoints"),
+            tfdist.callbacks.CheckpointAndResume(
+                f"{options.out}/checkpoints", exclude=[throughput]
+            ),
             tfdist.callbacks.LearningRateWarmup(warmup_epochs, start=0.01),
             tfdist.callbacks.PolynomialDecay(options.epochs, power=2, start_epoch=warmup_epochs),
-            images_per_second(options.batch_size),
+            throughput,
         ],
     )
     model.save(f"{options.out}/model.keras")

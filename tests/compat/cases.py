@@ -273,7 +273,10 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
     epochs = []
     callbacks = case.callbacks(folder)
     follow = keras.callbacks.LambdaCallback(
-        on_epoch_begin=lambda epoch, logs: epochs.append(epoch), on_train_batch_begin=begin_step
+        on_epoch_begin=lambda epoch, logs: epochs.append(epoch),
+        on_train_batch_begin=begin_step,
+        get_state=dict,  # so that `steps` has only those of this start
+        set_state=lambda state: None,
     )
     resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1, every_steps=case.every_steps)
     data = dataset(shuffled=case.shuffled)

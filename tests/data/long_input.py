@@ -14,6 +14,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.data.shards import tiny_model, with_targets
+from tests.support.callbacks.checkpoint_and_resume import unsaved
 from tests.support.data import python_inputs
 from tests.support.data.counting import counting_model, features, IDS, parse, text_files
 from tests.support.data.record_files import id_of, write_records
@@ -134,7 +135,7 @@ def train_on_records():
             strategy.barrier()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    watch = keras.callbacks.LambdaCallback(on_epoch_end=check, on_train_batch_end=kill)
+    watch = unsaved(on_epoch_end=check, on_train_batch_end=kill)
     callbacks = [CheckpointAndResume("checkpoints", every_steps=10), watch]
     with counting():
         model.fit(data, epochs=228, callbacks=callbacks, shuffle=False, verbose=0)

@@ -11,6 +11,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.support.callbacks.checkpoint_and_resume import unsaved
 from tests.support.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.optimizers import GradientAccumulation
@@ -50,7 +51,7 @@ def check_resumes(
         ),
         **options,
     )
-    count = keras.callbacks.LambdaCallback(
+    count = unsaved(
         on_train_batch_end=lambda batch, logs: (done.append(batch), time.sleep(pause_s))
     )
     for hook, at in moments:
@@ -203,8 +204,6 @@ def test_a_signal_outlasts_errors_that_the_script_catches():
     assert int(model.optimizer.iterations.numpy()) == 1
     model = create_model(strategy)
     steps = []
-    count = keras.callbacks.LambdaCallback(
-        on_train_batch_end=lambda batch, logs: steps.append(batch)
-    )
+    count = unsaved(on_train_batch_end=lambda batch, logs: steps.append(batch))
     train(model, CheckpointAndResume("run"), count)
     assert len(steps) == 15

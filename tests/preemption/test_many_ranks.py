@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import tfdist
+from tests.support.callbacks.checkpoint_and_resume import unsaved
 from tests.support.forked import forked
 from tests.support.harness import launch_environ
 from tests.support.netlab import Lab, why_not
@@ -56,7 +57,7 @@ def run_rank():
         if strategy.rank == 13 and len(batches) == PREEMPT_AT_STEP:
             os.kill(os.getpid(), signal.SIGTERM)
 
-    counter = keras.callbacks.LambdaCallback(on_train_batch_begin=count_and_preempt)
+    counter = unsaved(on_train_batch_begin=count_and_preempt)
     weights = train([tfdist.callbacks.CheckpointAndResume("saved"), counter])
     np.savez(f"rank{strategy.rank}.npz", weights=weights, steps=len(batches))
 

@@ -11,7 +11,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.support.callbacks.checkpoint_and_resume import Stop
+from tests.support.callbacks.checkpoint_and_resume import Stop, unsaved
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.rank import this_rank
@@ -233,9 +233,7 @@ def train_shuffled(*callbacks, is_simulated=True, optimizer=None, drops=False, *
 def test_shuffled_clients_resume_exactly():
     """Between rounds; and within one, after a rank has finished a simulated client."""
     steps = []
-    note = keras.callbacks.LambdaCallback(
-        on_train_batch_begin=lambda step, logs: steps.append(step)
-    )
+    note = unsaved(on_train_batch_begin=lambda step, logs: steps.append(step))
     for is_simulated, step in (
         ((True, 10), (False, 4)) if keras.__version__ >= "3" else ((True, 10),)
     ):

@@ -1,6 +1,5 @@
 """Compares a preempted run with an undisturbed one."""
 
-import keras
 import numpy as np
 import pytest
 
@@ -8,6 +7,7 @@ from tests.support.callbacks.checkpoint_and_resume import (
     assert_same_weights,
     Noise,
     run,
+    unsaved,
 )
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.callbacks._parts.resumption import callbacks_of
@@ -33,7 +33,7 @@ def preempted(folder, moments, **kwargs):
                 f"{folder}/parts",
                 3,
                 Noise(),
-                keras.callbacks.LambdaCallback(on_train_batch_end=count, on_epoch_end=count),
+                unsaved(on_train_batch_end=count, on_epoch_end=count),
                 **kwargs,
             )
     parts, history = run(f"{folder}/parts", 3, Noise(), **kwargs)

@@ -95,6 +95,11 @@ class Stop(keras.callbacks.Callback):
         pass
 
 
+def unsaved(**hooks):
+    """A `LambdaCallback` that watches or disturbs runs from outside, so no checkpoint holds it."""
+    return keras.callbacks.LambdaCallback(**hooks, get_state=dict, set_state=lambda state: None)
+
+
 def crashed(folder, epochs, positions, make, **kwargs):
     """What the last start of a script does that has crashed before, at these positions."""
     for position in positions:
