@@ -62,7 +62,7 @@ RUN horovodrun --check-build \
     && tfdist run --launcher horovodrun -np 2 examples/mnist.py --epochs 2 \
     && tfdist run --launcher mpirun -np 2 examples/mnist.py --epochs 1 \
     && rm -rf results
-ARG VERSION=1.4.0
+ARG VERSION=2.0.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="tfdist" \
     org.opencontainers.image.description="Distributed training for Keras, with Horovod and Open MPI, on CPUs" \

@@ -63,6 +63,6 @@ else:
         return sorted([*_names, "__version__"])
 
 
-__version__ = "1.4.0"
+__version__ = "2.0.0"
 
 register_lazily()
