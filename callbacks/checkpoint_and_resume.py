@@ -499,7 +499,8 @@ class CheckpointAndResume(ControlCallback):
         return False
 
     def _before_first_epoch(self, shuffles: ShuffleState) -> None:
-        self._script_state = ScriptState(self.model, self._excluded)
+        follows = self._identity is not None and self._identity.follows_own_fit
+        self._script_state = ScriptState(self.model, self._excluded, follows_own_fit=follows)
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:

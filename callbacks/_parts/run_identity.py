@@ -9,6 +9,7 @@ import secrets
 import shlex
 import weakref
 from collections.abc import Callable, Iterable
+from typing import cast
 
 import tensorflow as tf
 
@@ -23,6 +24,7 @@ from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks
 from tfdist.integration.fit.ramped_input import array_batch_size
+from tfdist.integration.fit.settings import without_rates
 from tfdist.state import job_seeds
 from tfdist.state.checkpoint_file import About
 from tfdist.step.runner import runner_of
@@ -60,6 +62,9 @@ class RunIdentity:
     """Identifies a training run by a random id, a summary of its data, and its seeds.
 
     A `fit` that resumes from a checkpoint keeps the id of that checkpoint's run.
+
+    Attributes:
+        follows_own_fit: Whether the checkpoint is from the end of this process's previous `fit`.
     """
 
     def __init__(
@@ -69,6 +74,7 @@ class RunIdentity:
         self._batch_size = batch_size
         self._replicas = runner_of(call.model.distribute_strategy).group.global_world.num_replicas
         self._is_first_fit = False  # of this process in this run; unknown on a joining worker
+        self.follows_own_fit = False
         self._directory = directory
         self._id = secrets.token_hex(6)
         model = call.model
@@ -161,7 +167,9 @@ class RunIdentity:
             _selected(settings, names if compares_model else ())
             for settings in (saved, self._fit.settings)
         )
-        if not self._may_be_of_later_fit(about):
+        if self._may_be_of_later_fit(about):  # that has begun with the rates that this one left
+            then, now = (cast(About, without_rates(settings)) for settings in (then, now))
+        else:
             saved_size = (
                 declared_batch_size(about["order"]) if "order" in about else self._batch_size
             )
@@ -209,7 +217,8 @@ class RunIdentity:
                     "The script has changed its learning rate, but training would resume with the "
                     "checkpoint's. To change the rate of this run, undo that and add a "
                     "LearningRateScheduler; for a new run, use another directory. To continue "
-                    "with the checkpoint's rate, pass allow_changes=True.",
+                    "with the checkpoint's rate, as when the script draws its rate without a seed, "
+                    "pass allow_changes=True.",
                     directory=self._directory,
                     changes=changes({"learning_rate": before}, {"learning_rate": rate}),
                 )
@@ -219,15 +228,17 @@ class RunIdentity:
 
         That `fit` would have more epochs than this one, and may have other arguments.
         """
-        is_beyond = (about["place"]["epoch"], about["place"]["step"]) > (self._fit.epochs, 0)
-        return is_beyond and not about["run"].get("is_first_fit")
+        return _place_of(about) > (self._fit.epochs, 0) and not about["run"].get("is_first_fit")
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""
         if about is not None:
             self._id = _id_of(about)
             job_seeds.note_resumption()
-        self._is_first_fit = self._key(self._id) not in _earlier_fits
+        earlier = _earlier_fits.get(self._key(self._id))
+        self._is_first_fit = earlier is None
+        if about is not None and earlier is not None and earlier.has_finished:
+            self.follows_own_fit = _place_of(about) <= (earlier.epochs, 0)
         _earlier_fits[self._key(self._id)] = self._fit
 
     def finish(self) -> None:
@@ -308,6 +319,10 @@ def declared_batch_size(order: About) -> int | None:
 
 def _selected(settings: About, names: Iterable[str]) -> About:
     return {name: settings.get(name) for name in names}
+
+
+def _place_of(about: About) -> tuple[int, int]:
+    return about["place"]["epoch"], about["place"]["step"]
 
 
 def _id_of(about: About) -> str:

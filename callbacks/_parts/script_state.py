@@ -29,9 +29,14 @@ class ScriptState:
 
     Args:
         excluded: The `exclude` argument of `CheckpointAndResume`.
+        follows_own_fit: Whether this process has run the `fit` that the checkpoint ends. Its
+            closures and globals are then newer than the checkpoint's.
     """
 
-    def __init__(self, model: keras.Model, excluded: Sequence[object]) -> None:
+    def __init__(
+        self, model: keras.Model, excluded: Sequence[object], *, follows_own_fit: bool
+    ) -> None:
+        self._follows_own_fit = follows_own_fit
         self._runner = runner_of(model.distribute_strategy)
         self._outside = SavedOutside(model, excluded)
         # A callback may be excluded through the `RankZeroOnly` around it.
@@ -39,7 +44,7 @@ class ScriptState:
         self._callbacks = [one for one in fit_callbacks() if id(one) not in skipped]
         captures_of(model).watches_eager_steps = True
         if self._runner.group.global_world.may_be_chief:
-            callback_attributes.begin(self._callbacks, excluded)
+            callback_attributes.begin(self._callbacks)
             callback_attributes.exclude(one for one in fit_callbacks() if id(one) in skipped)
 
     @property
@@ -87,7 +92,9 @@ class ScriptState:
     def restore_callbacks(self, attributes: np.ndarray | None) -> None:
         """Loads the array of the callbacks' attributes, if the checkpoint has one."""
         if attributes is not None:
-            callback_attributes.restore(self._callbacks, attributes.tobytes())
+            callback_attributes.restore(
+                self._callbacks, attributes.tobytes(), keeps_numbers=self._follows_own_fit
+            )
 
 
 def checked_exclusions(exclude: object) -> list[object]:

@@ -1,30 +1,23 @@
-"""What a callback changes in closures and globals is saved, and what it only refers to is not."""
+"""The numbers that a callback changes in closures and globals are saved, and nothing else is."""
 
+import argparse
 import io
-import logging
 import os
 import pathlib
-import sys
 import time
 import types
-from unittest import mock
 
 import keras
 import numpy as np
-import pandas as pd
 import pytest
-import tensorflow as tf
 
 import tfdist
 from tests.support.callbacks.checkpoint_and_resume import assert_same_weights, crashed, run
-from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
+from tests.support.restarts import in_one_process
 from tests.support.training import mlp, some_data
-from tfdist._compat.inputs import py_dataset_class
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import JOINING
-from tfdist.errors import UnsupportedError
-from tfdist.state import attribute_parts
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.storage import storage_at
 from tfdist.step.runner import runner_of
@@ -32,7 +25,8 @@ from tfdist.step.runner import runner_of
 SCRIPT = """
 import functools, keras, numpy as np
 steps = 0
-average = np.zeros(200_000)
+average = np.zeros(200)
+epochs = []
 
 def count():
     global steps, last
@@ -42,11 +36,10 @@ def count():
     average[:] += steps
 
 class Counting(keras.callbacks.Callback):
-    epochs = []
     def on_train_batch_end(self, batch, logs=None):
         count()
     def on_epoch_begin(self, epoch, logs=None):
-        self.epochs.append(epoch)
+        epochs.append(epoch)
 
 class Tracker:
     seen = 0
@@ -67,7 +60,7 @@ def schedule(epoch, rate, calls=[0]):
     return 0.1 / calls[0]
 
 def note(notes, epoch, logs):
-    notes[epoch] = note.calls = getattr(note, "calls", 0) + 1
+    notes[epoch] = len(notes)
 
 tracker, notes = Tracker(), {}
 (rising, ups), (falling, downs) = keeper(1), keeper(-1)
@@ -76,7 +69,7 @@ callbacks = [
     keras.callbacks.LambdaCallback(functools.partial(note, notes), tracker.update),
 ]
 def state():
-    return [steps, last, config.total, average, Counting.epochs, tracker.seen, ups, downs, notes]
+    return [steps, last, config.total, average, epochs, tracker.seen, ups, downs, notes]
 """
 
 
@@ -136,48 +129,94 @@ def test_a_joining_worker_receives_a_closure():
     assert epochs == list(range(max(epochs[-1], 2) + 1))
 
 
-class Rows(py_dataset_class()):
-    def __getitem__(self, index):
-        self.file = io.StringIO()
+def saved_bytes(folder, model):
+    _, checkpoint = newest(storage_at(folder), runner_of(model.distribute_strategy).group)
+    return checkpoint.shapes.get("attributes", [0])[0]
 
 
-@pytest.mark.slow
 @pytest.mark.every_stack
-def test_what_a_function_only_refers_to_is_neither_saved_nor_read_whole(tmp_path):
-    array = np.ones((2000, 1000), "float32")
-    large = [array, tf.constant(array), pd.DataFrame(array), "text" * 10**6, list(range(10**6))]
-    objects = [types.SimpleNamespace(number=number) for number in range(10**4)]
-    dataset = tf.data.Dataset.range(3)
-    rows, other, logger = Rows(), mlp(), logging.getLogger(__name__)
-    other.compile("adam", "mse")
-    writer = tf.summary.create_file_writer(str(tmp_path / "board"))
+def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
+    def start():
+        state = argparse.Namespace(token="", best=np.inf, stops=False, file=None, unused=0)
+        config = {"token": "secret" * 1000, "step": 0}
+        data = np.ones((2000, 1000), "float32")
 
-    def look(epoch, logs):
-        print(len(large), len(objects), next(iter(dataset)), rows[0], file=file)
-        logger.debug("%s %s", other.evaluate(*some_data(), verbose=0), sys.argv)
-        with writer.as_default():
-            writer.flush()
+        def look(epoch, logs):
+            state.token, state.best, state.stops = config["token"], epoch, True
+            state.file = io.StringIO()
+            config["step"] += 1
+            data[0, 0] += 1
+            vars(state)["unused"] += 1  # as the input would
 
-    reads = mock.patch.object(attribute_parts, "_checksum", wraps=attribute_parts._checksum)
-    with (tmp_path / "log").open("w") as file, reads as checksum:
-        model, _ = run(tmp_path / "run", 2, keras.callbacks.LambdaCallback(on_epoch_end=look))
-    _, checkpoint = newest(storage_at(tmp_path / "run"), runner_of(model.distribute_strategy).group)
-    assert checkpoint.shapes.get("attributes", [0])[0] < 1000
-    assert checksum.call_count < 10**4
-    read = [call.args[0] for call in checksum.call_args_list]
-    assert not any(value is one for value in read for one in (*large[:2], *large[3:]))
+        return state, config, data, keras.callbacks.LambdaCallback(on_epoch_end=look)
+
+    model, _ = run(tmp_path, 2, start()[-1])
+    assert 0 < saved_bytes(tmp_path, model) < 1000
+    state, config, data, callback = start()
+    config["token"] = "another"
+    run(tmp_path, 2, callback)
+    assert vars(state) == {"token": "", "best": 1, "stops": False, "file": None, "unused": 0}
+    assert config == {"token": "another", "step": 2}
+    assert data[0, 0] == 1
+
+
+def test_restoring_a_variable_does_not_overwrite_what_it_referred_to(tmp_path):
+    def start():
+        phases = ([1.0], [2.0], [3.0])
+        phase = phases[0]
+
+        def advance(epoch, logs):
+            nonlocal phase
+            phase = phases[epoch]
+
+        return keras.callbacks.LambdaCallback(advance), lambda: (phase, phases)
+
+    run(tmp_path, 2, start()[0])
+    callback, state = start()
+    run(tmp_path, 2, callback)
+    assert state() == ([2.0], ([1.0], [2.0], [3.0]))
+
+
+def fit_in_parts(folder, num_parts):
+    """Returns the epochs that the last part notes; the script clears their list before each."""
+    model = mlp()
+    model.compile(keras.optimizers.SGD(0.1), "mse")
+    noted = []
+    callbacks = [
+        keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: noted.append(epoch)),
+        keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.1 / (epoch + 2)),
+    ]
+    with in_one_process():
+        for part in range(num_parts):
+            noted.clear()
+            checkpoint = tfdist.callbacks.CheckpointAndResume(folder)
+            model.fit(*some_data(), epochs=part + 1, verbose=0, callbacks=[checkpoint, *callbacks])
+    return noted
 
 
 @pytest.mark.slow
-def test_what_cannot_be_saved_is_refused_unless_excluded(tmp_path):
-    log = None
+def test_a_script_that_calls_fit_repeatedly_keeps_its_own_changes_and_can_restart(tmp_path):
+    assert fit_in_parts(tmp_path, 2) == [1]
+    assert fit_in_parts(tmp_path, 3) == [2]
 
-    def reopen(epoch, logs):
-        nonlocal log
-        log = io.StringIO()
 
-    callback = keras.callbacks.LambdaCallback(reopen)
-    name = "test_what_cannot_be_saved_is_refused_unless_excluded.log"
-    with refused(UnsupportedError, attribute=name, type="StringIO"):
-        run(tmp_path, 1, callback)
-    assert run(tmp_path, 1, callback, settings={"exclude": [callback]})[1].epoch == [0]
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_what_only_rank_0_has_stays_on_rank_0():
+    strategy = tfdist.HierarchicalStrategy()
+
+    def start():
+        rows = [] if strategy.is_chief else None
+        state = argparse.Namespace(best=np.inf) if strategy.is_chief else None
+
+        def note(epoch, logs):
+            if rows is not None:
+                rows.append(epoch)
+                state.best = epoch
+
+        return keras.callbacks.LambdaCallback(note), lambda: (rows, state and state.best)
+
+    run("run", 2, start()[0], strategy=strategy)
+    callback, state = start()
+    run("run", 3, callback, strategy=strategy)
+    assert state() == (([0, 1, 2], 2) if strategy.is_chief else (None, None))

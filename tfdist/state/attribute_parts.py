@@ -1,4 +1,4 @@
-"""Divides what a callback holds into parts, each of which is compared and saved whole.
+"""Divides the attributes of a callback into parts, each of which is compared and saved whole.
 
 ```
 plain values, and containers of them      a part that can be saved
@@ -6,52 +6,37 @@ variables, random generators              the same, but restored in place
 other containers, objects of the script   divided further
 anything else, such as a file             a part that cannot be saved
 ```
-
-A callback holds its attributes, and the `places` that its functions reach. Functions often refer to
-data that is no state, so of large values in places only a sample is compared.
 """
 
 from __future__ import annotations
 
-import argparse
 import collections
 import contextlib
 import functools
-import itertools
-import math
 import random
 import types
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import cast, NamedTuple, TypeAlias
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
-from tfdist._compat.models.metrics import metric_variables
-from tfdist._compat.variables import all_copies, is_optimizer, is_variable, optimizers_of, unwrap
+from tfdist._compat.variables import is_optimizer, is_variable, optimizers_of, unwrap
 from tfdist.comm.serialization import dumps
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.errors import UnsupportedError
 from tfdist.graph.user_code import is_keras_module
-from tfdist.state.checksums import checksum as checksum_of_variables
 from tfdist.state.checksums import checksums_of_values
-from tfdist.state.outside.derive import OutsideState, variables_held_by
+from tfdist.state.outside.derive import variables_held_by
 from tfdist.state.outside.paths import ATOMS, is_script_code
-from tfdist.state.places import places_of, Replace, UNASSIGNED
 from tfdist.state.training_state import training_variables
 
 Path: TypeAlias = tuple[object, ...]
-Key: TypeAlias = tuple[str, int]
-"""The name of a callback's class or of a place, and how many before it have that name."""
+_Replace: TypeAlias = Callable[[object], None] | None
 _CONTAINERS = (dict, list, tuple, collections.deque)
 _MAX_DEPTH = 32
-# A sample has this many items of a container. They share that number for their own items.
-_SAMPLE_ITEMS = 1024
-_MIN_SAMPLE_ITEMS = 16
-_ELEMENTS_PER_ITEM = 64  # of arrays and strings, which are faster to read
-_STRIDE = 2654435761  # a prime, so that a sample of an array meets all its columns
 # What Keras's callbacks assign in their hooks, but for counters and best values.
 _OF_KERAS = {
     "BaseLogger": "seen totals",
@@ -90,49 +75,19 @@ class Part(NamedTuple):
 
     value: object
     checksum: int | None
-    replace: Replace
+    replace: _Replace
 
 
 def parts_of(
-    callback: keras.callbacks.Callback,
-    others: Iterable[keras.callbacks.Callback],
-    excluded: Iterable[object],
-) -> dict[Key, dict[Path, Part]]:
-    """Returns the parts of the callback's attributes, and then those of each place.
+    callback: keras.callbacks.Callback, others: Iterable[keras.callbacks.Callback]
+) -> dict[Path, Part]:
+    """Returns the parts by their names and keys; the callback itself has the empty path.
 
-    The callback itself, or the value of a place, has the empty path. It leaves out the model's
-    state and the other callbacks of the `fit`, which are saved anyway. Of places, it also leaves
-    out the state that the training step uses, and the `excluded` objects.
+    It leaves out the model's state and the other callbacks of the `fit`, which are saved anyway.
     """
     model = callback.model
     saved = (*model._flatten_layers(), *optimizers_of(model), *training_variables(model), *others)
-    visited = set(map(id, saved)) - {id(callback)}
-    own = dict(_parts((), callback, None, visited, None))
-    holders = (*OutsideState.of_steps(model).holders.values(), *metric_variables(model), *excluded)
-    for holder in holders:
-        visited.update(map(id, (holder, *variables_held_by(holder))))
-
-    result = {(type(callback).__name__, 0): own}
-    counts = collections.Counter(name for name, _ in result)
-    identities = set()
-    pending = collections.deque(own.values())
-    while pending:
-        part = pending.popleft()
-        if part.checksum is not None or _is_dataset(part.value):
-            continue
-        for place in places_of(type(part.value) if takes_attributes(part.value) else part.value):
-            if place.identity not in identities:
-                identities.add(place.identity)
-                parts = dict(_parts((), place.value, place.replace, visited, _SAMPLE_ITEMS))
-                result[place.name, counts[place.name]] = parts
-                counts[place.name] += 1
-                pending.extend(parts.values())
-    return result
-
-
-def _is_dataset(value: object) -> bool:
-    """Returns whether a value is an object like a `PyDataset` or a dataset of PyTorch."""
-    return takes_attributes(value) and hasattr(type(value), "__getitem__")
+    return dict(_parts((), callback, None, set(map(id, saved)) - {id(callback)}))
 
 
 def takes_attributes(value: object) -> bool:
@@ -144,42 +99,29 @@ def takes_attributes(value: object) -> bool:
 
 
 def _parts(
-    path: Path, value: object, replace: Replace, visited: set[int], limit: int | None
+    path: Path, value: object, replace: _Replace, visited: set[int]
 ) -> Iterator[tuple[Path, Part]]:
-    """Yields the parts of a value. `limit` is the size of a sample; None compares everything."""
     if id(unwrap(value) if is_variable(value) else value) in visited:
         return
-    if limit and isinstance(value, types.ModuleType):  # a hook may import one
-        return
-    checksum = _checksum_of_state(value, limit)
+    checksum = checksum_of(state_of(value))
     if checksum is not None or len(path) > _MAX_DEPTH:
         yield path, Part(value, checksum, replace)
         return
-    if value is not UNASSIGNED:
-        visited.add(id(value))
+    visited.add(id(value))
     if not isinstance(value, _CONTAINERS):
         yield path, Part(value, None, replace)
     if type(value).__module__.partition(".")[0] == "pandas" and hasattr(value, "to_numpy"):
         # A table cannot be saved either, and callbacks often append to one.
-        shape = getattr(value, "shape", ())
-        rows = value.take(_indices(shape[0], limit)) if limit and shape else value
-        yield (*path, Unnamed((shape, _checksum(rows.to_numpy(), 0)))), Part(value, None, None)
-    if limit and _is_dataset(value):
-        return
-    if limit and isinstance(value, _CONTAINERS):
-        if len(value) > _SAMPLE_ITEMS:
-            yield (*path, Unnamed(len(value))), Part(value, None, None)
-            return
-        limit = _limit_of_items(len(value), limit)
+        contents = checksum_of(value.to_numpy())
+        yield (*path, Unnamed(contents)), Part(value, None, None)
     for key, child, put in _children(value):
-        if _checksum(key, 0) is None:  # a restart could not find it, so it must not change
-            contents = _sampled_checksum(child, 0, limit) if limit else _checksum(child, 0)
-            yield (*path, Unnamed((id(key), contents))), Part(key, None, None)
+        if checksum_of(key) is None:  # a restart could not find it, so it must not change
+            yield (*path, Unnamed((id(key), checksum_of(child)))), Part(key, None, None)
         else:
-            yield from _parts((*path, key), child, put, visited, limit)
+            yield from _parts((*path, key), child, put, visited)
 
 
-def _children(value: object) -> Iterator[tuple[object, object, Replace]]:
+def _children(value: object) -> Iterator[tuple[object, object, _Replace]]:
     holders = keras.layers.Layer | keras.metrics.Metric | tf.Module | tf.random.Generator
     if isinstance(value, holders) or is_optimizer(value):
         value = tuple(variables_held_by(value))
@@ -257,56 +199,7 @@ def _copy_into(array: np.ndarray, saved: np.ndarray) -> bool:
     return fits
 
 
-def can_be_saved(value: object) -> bool:
-    """Returns whether all of a value can be saved, and not only a sample of it."""
-    return _checksum_of_state(value, None) is not None
-
-
-def _checksum_of_state(value: object, limit: int | None) -> int | None:
-    if limit and is_variable(value) and unwrap(value).dtype != tf.string:
-        # This neither copies a variable nor gathers its shards.
-        return checksum_of_variables(all_copies(unwrap(value))[-1:], limit * _ELEMENTS_PER_ITEM)
-    if limit and not is_restored_in_place(value):
-        return _sampled_checksum(value, 0, limit)
-    return _checksum(state_of(value), 0)
-
-
-def _sampled_checksum(value: object, depth: int, limit: int) -> int | None:
-    """Returns a checksum of a value's size and of about `limit` items, spread over all of it."""
-    if type(value) is np.ndarray or (isinstance(value, tf.Tensor) and hasattr(value, "numpy")):
-        shape = tuple(value.shape)
-        indices = _indices(math.prod(shape), limit * _ELEMENTS_PER_ITEM)
-        if isinstance(value, tf.Tensor):
-            sample = tf.gather(tf.reshape(value, [-1]), indices).numpy()
-        else:
-            sample = value.flat[indices]
-        if sample.dtype != object:
-            return hash((shape, zlib.crc32(sample.tobytes())))
-        value = (shape, sample.tolist())
-    if isinstance(value, str | bytes):
-        return hash((len(value), value[:: len(value) // (limit * _ELEMENTS_PER_ITEM) + 1]))
-    if isinstance(value, argparse.Namespace):
-        value = vars(value)
-    if not isinstance(value, (*_CONTAINERS, set, frozenset)) or depth > _MAX_DEPTH:
-        return _checksum(value, depth)
-    items = value.items() if isinstance(value, dict) else value
-    checksums: list[int | None] = [len(value)]
-    for item in list(itertools.islice(items, 0, None, len(value) // limit + 1)):
-        checksums.append(_sampled_checksum(item, depth + 1, _limit_of_items(len(value), limit)))
-        if checksums[-1] is None:
-            return None
-    return hash(tuple(checksums))
-
-
-def _limit_of_items(count: int, limit: int) -> int:
-    return max(limit // max(count, 1), _MIN_SAMPLE_ITEMS)
-
-
-def _indices(size: int, limit: int) -> np.ndarray:
-    return np.arange(min(size, limit), dtype=np.int64) * _STRIDE % max(size, 1)
-
-
-def _checksum(value: object, depth: int) -> int | None:
+def checksum_of(value: object, depth: int = 0) -> int | None:
     """Returns the checksum of a value that can be serialized, without copying its arrays."""
     if type(value) in ATOMS:
         return zlib.crc32(repr(value).encode(errors="replace"))
@@ -320,7 +213,7 @@ def _checksum(value: object, depth: int) -> int | None:
             return zlib.crc32(repr(items).encode(errors="replace"))
         checksums = []
         for item in items:
-            checksums.append(_checksum(item, depth + 1))
+            checksums.append(checksum_of(item, depth + 1))
             if checksums[-1] is None:
                 return None
         return hash(tuple(checksums))

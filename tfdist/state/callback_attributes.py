@@ -1,6 +1,6 @@
-"""Saves what a user's callbacks change during `fit`, in attributes, closures and globals.
+"""Saves the attributes that a user's callbacks change during `fit`.
 
-`attribute_parts` divides these into parts. A part is saved if it has changed since
+`attribute_parts` divides the attributes into parts. A part is saved if it has changed since
 `on_train_begin`.
 """
 
@@ -19,10 +19,9 @@ from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.errors import CheckpointError, UnsupportedError
 from tfdist.graph.user_code import is_library_module
+from tfdist.state import callback_numbers
 from tfdist.state.attribute_parts import (
-    can_be_saved,
     is_restored_in_place,
-    Key,
     Part,
     parts_of,
     Path,
@@ -31,14 +30,12 @@ from tfdist.state.attribute_parts import (
     takes_attributes,
     Unnamed,
 )
+from tfdist.state.callback_scopes import scopes_of
 
-LeftOut: TypeAlias = tuple[str, str, str, str]
-"""Describes a value that cannot be saved.
+LeftOut: TypeAlias = tuple[str, str, str]
+"""The class of a callback, an attribute of it that cannot be saved, and that attribute's type."""
 
-It has the class of its callback, the name in its `Key`, the attribute or variable, and its type.
-"""
-_Initial: TypeAlias = dict[Path, tuple[int | None, object]]
-
+_NUMBERS = "<closures and globals>"  # unlike the name of any class
 _ADVICE = (
     "Keep its contents in lists or arrays, or define `get_state()`, which returns a dictionary of "
     "plain values, and `set_state(state)`."
@@ -49,13 +46,14 @@ _ADVICE = (
 class _Tracked(NotCopied):
     """The parts of a callback's attributes after `on_train_begin`, and which have changed since.
 
-    `initial` holds each part's checksum, or the part itself if it has no checksum.
+    `initial` holds each part's checksum, or the part itself if it has no checksum. `numbers` tracks
+    what the callback's functions keep elsewhere.
     """
 
-    initial: dict[Key, _Initial] | None = None
-    changed: set[tuple[Key, Path]] = dataclasses.field(default_factory=set)
-    excluded: Sequence[object] = ()
+    initial: dict[Path, tuple[int | None, object]] | None = None
+    changed: set[Path] = dataclasses.field(default_factory=set)
     may_start_afresh: bool = False
+    numbers: list[callback_numbers.Numbers] | None = None
 
 
 class _CallbackInfo(Record):
@@ -64,24 +62,15 @@ class _CallbackInfo(Record):
     tracked = Field[_Tracked | None](None)
 
 
-def begin(callbacks: Sequence[keras.callbacks.Callback], excluded: Sequence[object] = ()) -> None:
-    """Notes the attributes after all `on_train_begin` hooks, which a restarted script runs too.
-
-    Args:
-        callbacks: The callbacks of the `fit`.
-        excluded: Objects that are not saved although a callback's function refers to them.
-    """
+def begin(callbacks: Sequence[keras.callbacks.Callback]) -> None:
+    """Notes the attributes after all `on_train_begin` hooks, which a restarted script runs too."""
+    _numbers_of(callbacks)
     for callback in filter(_is_tracked, callbacks):
-        tracked = _tracked(callback)
-        tracked.excluded = excluded
-        if tracked.initial is not None:
+        if _tracked(callback).initial is not None:
             continue
-        tracked.initial = {
-            key: {
-                path: (part.checksum, part.value if part.checksum is None else None)
-                for path, part in parts.items()
-            }
-            for key, parts in parts_of(callback, callbacks, excluded).items()
+        _tracked(callback).initial = {
+            path: (part.checksum, part.value if part.checksum is None else None)
+            for path, part in parts_of(callback, callbacks).items()
         }
 
 
@@ -105,10 +94,10 @@ def save(callbacks: Sequence[keras.callbacks.Callback]) -> bytes:
     """
     data, left_out = collect(callbacks)
     if left_out:
-        name, _, attribute, kind = left_out[0]
+        name, attribute, kind = left_out[0]
         raise UnsupportedError(
-            f"The callback {name} has changed an attribute or a variable during `fit` that a "
-            f"checkpoint cannot hold. {_ADVICE} If the callback may start afresh, pass it in "
+            f"The callback {name} has changed an attribute during `fit` that a checkpoint cannot "
+            f"hold. {_ADVICE} If the callback may start afresh, pass it in "
             "CheckpointAndResume(exclude=[...]).",
             attribute=attribute,
             type=kind,
@@ -121,19 +110,14 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
     states = []
     left_out: list[LeftOut] = []
     for callback in filter(_is_tracked, callbacks):
-        tracked = _tracked(callback)
-        for key, parts in parts_of(callback, callbacks, tracked.excluded).items():
-            changes, others = _changes(callback, key, parts)
-            states.append((key[0], changes))
-            if not tracked.may_start_afresh:
-                left_out += [
-                    (type(callback).__name__, key[0], _name(callback, key, path), kind.__name__)
-                    for path, kind in others.items()
-                ]
-    # Entries are matched by name and order, so an empty one counts only beside its namesakes.
-    names = {name for name, changes in states if changes}
-    states = [state for state in states if state[0] in names]
-    return dumps(states, TENSOR_CODECS) if states else b"", left_out
+        name = type(callback).__name__
+        changes, others = _changes(callback, callbacks)
+        states.append((name, changes))
+        if not _tracked(callback).may_start_afresh:
+            left_out += [(name, _name(path), type(one).__name__) for path, one in others.items()]
+    entries = [*states, (_NUMBERS, callback_numbers.collect(_numbers_of(callbacks)))]
+    has_changes = any(changes for _, changes in entries)
+    return dumps(entries, TENSOR_CODECS) if has_changes else b"", left_out
 
 
 def why_incomplete(
@@ -143,36 +127,50 @@ def why_incomplete(
 
     Returns "" if no entry of `left_out` belongs to one of `callbacks`.
     """
-    tracked = map(_tracked, filter(_is_tracked, callbacks))
-    names = {name for one in tracked for name, _ in one.initial or ()}
-    for callback, name, attribute, kind in left_out:
+    names = {type(callback).__name__ for callback in callbacks}
+    for name, attribute, kind in left_out:
         if name in names:
             return (
-                f"The callback {callback} has changed `{attribute}` during `fit`, and "
+                f"The callback {name} has changed its attribute `{attribute}` during `fit`, and "
                 f"that {kind} cannot be sent. {_ADVICE} If the callback may start afresh, return "
                 "an empty dictionary."
             )
     return ""
 
 
-def restore(callbacks: Sequence[keras.callbacks.Callback], data: bytes) -> None:
-    """Loads what `save` returned; callbacks and places are matched by name and order."""
+def restore(
+    callbacks: Sequence[keras.callbacks.Callback], data: bytes, *, keeps_numbers: bool = False
+) -> None:
+    """Loads what `save` returned; callbacks are matched by class and order.
+
+    With `keeps_numbers`, closures and globals keep their present values.
+    """
     left = cast(list[tuple[str, dict[Path, object]]], loads(data, TENSOR_CODECS) if data else [])
-    for callback in filter(_is_tracked, callbacks) if left else ():
-        for key, parts in parts_of(callback, callbacks, _tracked(callback).excluded).items():
-            names = [name for name, _ in left]
-            if key[0] in names:
-                _restore(callback, key, parts, left.pop(names.index(key[0]))[1])
+    numbers = cast(callback_numbers.Saved, dict(left).get(_NUMBERS, {}))
+    callback_numbers.restore(_numbers_of(callbacks), numbers, keeps_values=keeps_numbers)
+    for callback in filter(_is_tracked, callbacks):
+        names = [name for name, _ in left]
+        if type(callback).__name__ in names:
+            _, changes = left.pop(names.index(type(callback).__name__))
+            _restore(callback, parts_of(callback, callbacks), changes)
+
+
+def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_numbers.Numbers]:
+    """Returns the trackers of the callbacks' scopes, which note their values on the first call."""
+    numbers = []
+    for callback in callbacks:
+        # A helper that tfdist adds during `fit` has no model.
+        if hasattr(callback, "get_state") or getattr(callback, "model", None) is None:
+            continue
+        tracked = _tracked(callback)
+        if tracked.numbers is None:
+            tracked.numbers = list(map(callback_numbers.Numbers, scopes_of(callback)))
+        numbers += tracked.numbers
+    return numbers
 
 
 def _is_tracked(callback: keras.callbacks.Callback) -> bool:
-    if hasattr(callback, "get_state"):
-        return False
-    if not is_library_module(type(callback).__module__):
-        return True
-    with_functions = keras.callbacks.LambdaCallback | keras.callbacks.LearningRateScheduler
-    # A helper that tfdist adds during `fit` has no model.
-    return isinstance(callback, with_functions) and callback.model is not None
+    return not hasattr(callback, "get_state") and not is_library_module(type(callback).__module__)
 
 
 def _tracked(callback: keras.callbacks.Callback) -> _Tracked:
@@ -182,56 +180,47 @@ def _tracked(callback: keras.callbacks.Callback) -> _Tracked:
 
 
 def _changes(
-    callback: keras.callbacks.Callback, key: Key, parts: Mapping[Path, Part]
-) -> tuple[dict[Path, object], dict[Path, type]]:
-    """Returns the states of the changed parts, and the types of those that cannot be saved."""
+    callback: keras.callbacks.Callback,
+    callbacks: Sequence[keras.callbacks.Callback],
+) -> tuple[dict[Path, object], dict[Path, object]]:
+    """Returns the states of the changed parts, and the values of those that cannot be saved."""
     tracked = _tracked(callback)
-    # Either no hook has run since `on_train_begin`, or a new object, which is refused, leads here.
-    if tracked.initial is None or key not in tracked.initial:
+    if tracked.initial is None:  # no hook has run since `on_train_begin`
         return {}, {}
-    initial = tracked.initial[key]
     changes = {}
     others = {}
-    for path, part in parts.items():
-        checksum, value = initial.get(path, (None, None))
+    for path, part in parts_of(callback, callbacks).items():
+        checksum, value = tracked.initial.get(path, (None, None))
         is_same = part.value is value if part.checksum is None else part.checksum == checksum
-        if is_same and (key, path) not in tracked.changed:
+        if is_same and path not in tracked.changed:
             continue
-        is_sampled = _is_place(callback, key)
-        if _can_restore(path, part, initial) and (not is_sampled or can_be_saved(part.value)):
-            tracked.changed.add((key, path))
+        if _can_restore(path, part, tracked.initial):
+            tracked.changed.add(path)
             changes[path] = state_of(part.value)
         else:
-            others[path] = type(part.value)
+            others[path] = part.value
     return changes, others
 
 
-def _is_place(callback: keras.callbacks.Callback, key: Key) -> bool:
-    return key[0] != type(callback).__name__
-
-
-def _can_restore(path: Path, part: Part, initial: _Initial) -> bool:
+def _can_restore(path: Path, part: Part, initial: Mapping[Path, tuple[int | None, object]]) -> bool:
     """Returns whether a restarted script has an object or attribute to load a part into."""
     if part.checksum is None:
         return False
     if is_restored_in_place(part.value):
         return path in initial
-    if path and path[:-1] in initial and takes_attributes(initial[path[:-1]][1]):
+    if path[:-1] in initial and takes_attributes(initial[path[:-1]][1]):
         return True
     is_mutable = isinstance(part.value, dict | list | set | collections.deque | np.ndarray)
     return path in initial and (part.replace is not None or is_mutable)
 
 
 def _restore(
-    callback: keras.callbacks.Callback,
-    key: Key,
-    parts: Mapping[Path, Part],
-    changes: dict[Path, object],
+    callback: keras.callbacks.Callback, parts: Mapping[Path, Part], changes: dict[Path, object]
 ) -> None:
     for path, state in changes.items():
         part = parts.get(path)
-        parent = parts.get(path[:-1]) if path else None
-        _tracked(callback).changed.add((key, path))
+        parent = parts.get(path[:-1])
+        _tracked(callback).changed.add(path)
         if part is not None and restore_in_place(part.value, state):
             continue
         if part is not None and part.replace is not None:
@@ -243,10 +232,9 @@ def _restore(
                 f"The checkpoint holds state for which the callback {type(callback).__name__} has "
                 "no place any more. Undo the change, or pass the callback in "
                 "CheckpointAndResume(exclude=[...]).",
-                attribute=_name(callback, key, path),
+                attribute=_name(path),
             )
 
 
-def _name(callback: keras.callbacks.Callback, key: Key, path: Path) -> str:
-    steps = (key[0], *path) if _is_place(callback, key) else path
-    return ".".join(str(step) for step in steps if not isinstance(step, Unnamed))
+def _name(path: Path) -> str:
+    return ".".join(str(step) for step in path if not isinstance(step, Unnamed))

@@ -67,8 +67,16 @@ def _children(value: object) -> Iterator[tuple[str, object]]:
         return
     if isinstance(value, types.FunctionType):
         yield from _children_of_function(value)
-    elif wrapped := wrapped_by(value):
-        yield from wrapped
+    elif isinstance(value, types.MethodType):
+        yield from ((".__self__", value.__self__), (".__func__", value.__func__))
+    elif isinstance(value, staticmethod | classmethod):
+        yield ".__func__", value.__func__
+    elif isinstance(value, property):
+        yield ".fget", value.fget
+    elif isinstance(value, functools.partial):
+        yield from ((f".{name}", getattr(value, name)) for name in ("func", "args", "keywords"))
+    elif isinstance(value, tf.types.experimental.PolymorphicFunction):
+        yield ".python_function", value.python_function
     elif isinstance(value, tf.types.experimental.ConcreteFunction):
         yield ".variables", value.variables
     elif isinstance(value, types.ModuleType):
@@ -85,21 +93,6 @@ def _children(value: object) -> Iterator[tuple[str, object]]:
         yield ".__class__", type(value)
 
 
-def wrapped_by(value: object) -> list[tuple[str, object]]:
-    """Returns the function within a method or a similar wrapper, and the arguments bound to it."""
-    if isinstance(value, types.MethodType):
-        return [(".__self__", value.__self__), (".__func__", value.__func__)]
-    if isinstance(value, staticmethod | classmethod):
-        return [(".__func__", value.__func__)]
-    if isinstance(value, property):
-        return [(".fget", value.fget)]
-    if isinstance(value, functools.partial):
-        return [(f".{name}", getattr(value, name)) for name in ("func", "args", "keywords")]
-    if isinstance(value, tf.types.experimental.PolymorphicFunction):
-        return [(".python_function", value.python_function)]
-    return []
-
-
 def items_of(container: Mapping[object, object] | Sequence[object]) -> Iterator[tuple[str, object]]:
     """Yields the items of a container that have the same key in any process."""
     items = container.items() if isinstance(container, Mapping) else enumerate(container)
@@ -108,20 +101,12 @@ def items_of(container: Mapping[object, object] | Sequence[object]) -> Iterator[
             yield f"[{key!r}]", item
 
 
-def cells_of(
-    function: types.FunctionType, unassigned: object = None
-) -> Iterator[tuple[str, types.CellType, object]]:
-    """Yields the name, cell and value of each variable in a function's closure."""
+def _children_of_function(function: types.FunctionType) -> Iterator[tuple[str, object]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
-            value = cell.cell_contents
-        except ValueError:
-            value = unassigned
-        yield name, cell, value
-
-
-def _children_of_function(function: types.FunctionType) -> Iterator[tuple[str, object]]:
-    yield from ((f" > {name}", value) for name, _, value in cells_of(function))
+            yield f" > {name}", cell.cell_contents
+        except ValueError:  # the name is not assigned yet
+            continue
     yield from (
         (".__defaults__", function.__defaults__),
         (".__kwdefaults__", function.__kwdefaults__),
