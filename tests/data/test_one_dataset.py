@@ -70,7 +70,7 @@ def test_a_leftover_sharding_policy_is_refused():
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
     data = Dataset.range(IDS).map(features).batch(8).with_options(options)
     for dataset in (data, data.shuffle(8)):
-        with pytest.raises(UnsupportedError, match="all ranks have the same.*Remove it"):
+        with pytest.raises(UnsupportedError, match="all ranks have the same.*Remove that setting"):
             counting_model().evaluate(dataset, verbose=0)
 
 
