@@ -253,5 +253,15 @@ def test_a_loop_that_would_get_another_order_than_fit_is_refused(
         return int(digits(dataset.take_while(lambda number: number < 4)))
 
     assert read(Dataset.range(1, 9), "ordered") == 123
-    with refused(UnsupportedError, transformation=transformation):
+    with refused(UnsupportedError, transformation=transformation) as caught:
         read(Dataset.range(1, 9).shuffle(8), "shuffled")
+    assert ("as an argument" in str(caught.value)) == (transformation == "tf.function")
+
+
+def test_a_function_that_is_given_the_dataset_reads_the_cache_of_fit(tmp_path, monkeypatch):
+    monkeypatch.setattr("tfdist.data.caches.cache_files._groups", [])
+    redirect_cached_reads()
+    dataset = Dataset.range(1, 9).shuffle(8).cache(str(tmp_path / "cache"))
+    order = [int(number) for number in rewrite_for_ranks(dataset, 0)]
+    first = tf.function(lambda given: digits(given.take(3)), autograph=False)(dataset)
+    assert int(first) == 100 * order[0] + 10 * order[1] + order[2]

@@ -179,13 +179,22 @@ def _as_fit_reads(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 def _check_can_refill(caches: Collection[tf.data.Dataset], transformation: str) -> None:
     """Refuses a loop that cannot read the caches of `fit`, if its own could hold other data."""
-    if not all(map(is_repeatable, caches)):
-        raise UnsupportedError(
-            "Because of this transformation, the loop cannot read the cache of `fit` and "
-            "`predict`, and would get another order or other random values. Create the strategy "
-            "before the dataset, or call `cache()` without a file, after that transformation.",
-            transformation=transformation,
+    if all(map(is_repeatable, caches)):
+        return
+    if transformation == "tf.function":
+        cause = "the dataset is transformed inside a tf.function that captures it"
+        remedy = "Pass the dataset to the function as an argument."
+    else:
+        cause = "of this transformation"
+        remedy = (
+            "Create the strategy before the dataset, or call `cache()` without a file, after that "
+            "transformation."
         )
+    raise UnsupportedError(
+        f"Because {cause}, the loop cannot read the cache of `fit` and `predict`, and would get "
+        f"another order or other random values. {remedy}",
+        transformation=transformation,
+    )
 
 
 def stop_at_last_batch(dataset: tf.data.Dataset) -> tf.data.Dataset:
