@@ -557,7 +557,7 @@ class StepRunner:
     def _reducer_state(self, step: Step) -> ReducerState:
         """Returns the compression residuals of the step's next reduction."""
         of_optimizer = self.compression_state.current(step.first_reduced)
-        if self.has_global_outputs:
+        if self.has_global_outputs or step.syncs_batch_norm:
             of_optimizer.renumber_saved(step.num_reductions)
         step.reducer_state = of_optimizer.within(str(step.num_reductions))
         return step.reducer_state
