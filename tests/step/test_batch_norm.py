@@ -211,6 +211,73 @@ def test_only_a_short_last_batch_is_traced_with_global_statistics():
     assert traces(70) == [*full, True]
 
 
+def fit_with_function(method, last, **options):
+    """Trains a model whose `call` or `train_step` is a `tf.function` with these options."""
+
+    class Model(keras.Model):
+        def __init__(self):
+            super().__init__()
+            self.inner = keras.Sequential(build().layers)
+
+        def call(self, x):
+            return self.inner(x, training=True)
+
+    setattr(Model, method, tf.function(getattr(Model, method), **options))
+    model = Model()
+    model.inner.build(X.shape)
+    model.built = True
+    model.compile(keras.optimizers.SGD(0.05), "mse")
+    model.fit(*identical_shards(*range(64, 64 + last)), 64, shuffle=False, verbose=0)
+    return dict(enumerate(model.get_weights()))
+
+
+SPECS = tf.TensorSpec([None, 3, 2]), tf.TensorSpec([None, 1])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_tf_function_as_the_step_is_traced_again_for_a_short_last_batch():
+    # Rank 0 gets as many samples as of a full batch.
+    fit = functools.partial(fit_with_function, "train_step", 63)
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "traced step", fit)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_tf_function_with_a_signature_is_traced_again_for_a_short_last_batch():
+    fit = functools.partial(fit_with_function, "train_step", 2, input_signature=[SPECS])
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "traced step with a signature", fit)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_tf_function_in_the_step_is_traced_again_for_a_short_last_batch():
+    fit = functools.partial(fit_with_function, "call", 2)
+    assert_as_one_process(tfdist.HierarchicalStrategy(), "traced call", fit)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_tf_function_in_a_step_on_shards_is_refused_with_remedies():
+    strategy = tfdist.HierarchicalStrategy(partition_steps=False)
+    # With a signature, the trace for full batches would fit the short one too.
+    for signature in (None, SPECS[:1]):
+        remedies = r"drop_remainder=True.*sync_batch_norm=False"
+        with strategy.scope(), pytest.raises(UnsupportedStepError, match=remedies):
+            fit_with_function("call", 2, input_signature=signature)
+    fit = functools.partial(fit_with_function, "call", 0)
+    assert_as_one_process(strategy, "traced call, full batches", fit)
+
+    with tfdist.HierarchicalStrategy(partition_steps=False, sync_batch_norm=True).scope():
+        with pytest.raises(UnsupportedStepError, match="sync_batch_norm=False") as caught:
+            fit()
+    assert "drop_remainder" not in str(caught.value)
+
+
 @pytest.mark.slow
 @pytest.mark.versioned
 @on_ranks(Layout(2, 1, "mpi"))

@@ -81,7 +81,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         self.inputs = runner.inputs
         self.means: dict[str, tf.Tensor] = {}
         self.random_owner: Callable[[], object] = lambda: None
-        self._traced_steps: weakref.WeakKeyDictionary[object, Callable[..., Any]] = (
+        self._traced_steps: weakref.WeakKeyDictionary[object, dict[bool, Callable[..., Any]]] = (
             weakref.WeakKeyDictionary()
         )
         # Keras reads these attributes of MultiWorkerMirroredStrategy.
@@ -260,8 +260,13 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
 
         The copy includes what the runner does before and after the replicas. That must be part of
         the same function, since TensorFlow traces the function only once.
+
+        An epoch's short last batch has a copy of its own, whose traces synchronize batch
+        normalization.
         """
-        if fn not in self._traced_steps:
+        copies = self._traced_steps.setdefault(fn, {})
+        is_short = self.runner.batch_norm.in_short_step
+        if is_short not in copies:
             function = fn.python_function
             autograph = tf.__internal__.autograph
             jit = bool(fn._jit_compile)
@@ -274,9 +279,9 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
                 return outputs, self.means
 
             clone = fn._clone(python_function=step)
-            self._traced_steps[fn] = clone
+            copies[is_short] = clone
             clone._jit_compile = None  # the runner compiles it, around its collectives
-        return self._traced_steps[fn]
+        return copies[is_short]
 
     def _batch_reduce_to(
         self, reduce_op: tf.distribute.ReduceOp, value_destination_pairs: Pairs, options: object

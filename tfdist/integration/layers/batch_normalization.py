@@ -7,29 +7,36 @@ import inspect
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
+from tensorflow.core.function.polymorphism.function_cache import FunctionContext
+from tensorflow.python.eager.polymorphic_function import function_context
 
 from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist._compat.patches import Patch, patch
 from tfdist.comm.process_group import is_ours
+from tfdist.errors import UnsupportedStepError
 from tfdist.spmd.markers import local_mean, replicated, with_sharded_gradient
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import current_step, in_replica, step_context
+from tfdist.step.runner import runner_of
 
 Moments = tuple[tf.Tensor, tf.Tensor]
 
 
 @patch(
     "On the global batch every batch normalization would be synchronized, and on replicas only "
-    "those that were created so.",
+    "those that were created so. A nested `tf.function` would keep the choice of its first trace.",
     targets={
         "keras.layers.BatchNormalization": ["call", "_moments"],
         "tf.compat.v1.nn": ["fused_batch_norm"],
+        "tensorflow.python.eager.polymorphic_function.function_context": ["make_function_context"],
     },
 )
 def patch_batch_normalization(patch: Patch) -> None:
     """Synchronizes a layer if it is `synchronized`, or `tfdist.step.batch_norm` says so."""
     owner = next(cls for cls in keras.layers.BatchNormalization.__mro__ if "call" in vars(cls))
     patch.set(owner, "call", _choosing_statistics(owner.call))
+    make_context = _separating_traces(function_context.make_function_context)
+    patch.set(function_context, "make_function_context", make_context)
     original = owner._moments
 
     def keras_3_moments(self: keras.layers.Layer, inputs: tf.Tensor, mask: tf.Tensor) -> Moments:
@@ -61,6 +68,20 @@ def patch_batch_normalization(patch: Patch) -> None:
             patch.set(module, "fused_batch_norm", _unfusing(module.fused_batch_norm))
 
 
+def _separating_traces(make: Callable[..., FunctionContext]) -> Callable[..., FunctionContext]:
+    """Wraps the cache key of `tf.function`, so that steps that synchronize get their own traces."""
+
+    @functools.wraps(make)
+    def make_context(*args: object, **kwargs: object) -> FunctionContext:
+        key = make(*args, **kwargs)
+        replica = tf.distribute.get_replica_context()
+        if replica is not None and is_ours(replica.strategy) and step_context().syncs_batch_norm:
+            return key._replace(context=(key.context, "synchronized"))
+        return key
+
+    return make_context
+
+
 def _is_per_replica(layer: keras.layers.Layer) -> bool:
     return is_tracing_globally() and not layer.synchronized and not step_context().syncs_batch_norm
 
@@ -69,6 +90,21 @@ def _report_update(layer: keras.layers.Layer) -> None:
     step = step_context().step if is_ours(tf.distribute.get_strategy()) else None
     if step is not None:
         step.on_normalization(layer)
+
+
+def _nested_error(layer: keras.layers.Layer, cause: UnsupportedStepError) -> UnsupportedStepError:
+    """Returns the error for a layer in a nested graph, where replicas cannot communicate."""
+    is_short = runner_of(tf.distribute.get_strategy()).batch_norm.in_short_step
+    batch = "the short last batch of this epoch" if is_short else "this step"
+    remedy = ", or batch with drop_remainder=True" if is_short else ""
+    return UnsupportedStepError(
+        f"Batch normalization is synchronized for {batch}, but a step that runs on shards cannot "
+        "do that inside a nested tf.function, a tf.while_loop or some uses of tf.cond. Move the "
+        f"layer out of it{remedy}. To keep each replica's statistics, give the strategy "
+        "sync_batch_norm=False.",
+        layer=layer.name,
+        **cause.received,
+    )
 
 
 def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., tf.Tensor]:
@@ -88,7 +124,12 @@ def _choosing_statistics(normalize: Callable[..., tf.Tensor]) -> Callable[..., t
             # layer.
             synchronized = object.__new__(type(self))
             vars(synchronized).update(vars(self), synchronized=True, fused=False)
-            return normalize(synchronized, inputs, *args, **kwargs)
+            try:
+                return normalize(synchronized, inputs, *args, **kwargs)
+            except UnsupportedStepError as error:
+                if self.synchronized or "graph" not in error.received:
+                    raise
+                raise _nested_error(self, error) from None
         return normalize(self, inputs, *args, **kwargs)
 
     # Keras 2 does not follow `__wrapped__`, and would convert this by AutoGraph.
