@@ -211,7 +211,7 @@ def test_only_a_short_last_batch_is_traced_with_global_statistics():
     assert traces(70) == [*full, True]
 
 
-def fit_with_function(method, last, **options):
+def fit_with_function(method, last, copies=1, **options):
     """Trains a model whose `call` or `train_step` is a `tf.function` with these options."""
 
     class Model(keras.Model):
@@ -227,7 +227,8 @@ def fit_with_function(method, last, **options):
     model.inner.build(X.shape)
     model.built = True
     model.compile(keras.optimizers.SGD(0.05), "mse")
-    model.fit(*identical_shards(*range(64, 64 + last)), 64, shuffle=False, verbose=0)
+    rows = copies * list(range(64, 64 + last))
+    model.fit(*identical_shards(*rows), 64, shuffle=False, verbose=0)
     return dict(enumerate(model.get_weights()))
 
 
@@ -257,6 +258,15 @@ def test_a_tf_function_with_a_signature_is_traced_again_for_a_short_last_batch()
 def test_a_tf_function_in_the_step_is_traced_again_for_a_short_last_batch():
     fit = functools.partial(fit_with_function, "call", 2)
     assert_as_one_process(tfdist.HierarchicalStrategy(), "traced call", fit)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_step_on_shards_does_not_run_the_trace_of_its_check():
+    strategy = tfdist.HierarchicalStrategy(partition_steps=False, sync_batch_norm=False)
+    fit = functools.partial(fit_with_function, "call", 4, copies=2)
+    assert_as_one_process(strategy, "traced call, identical short shards", fit)
 
 
 @pytest.mark.slow

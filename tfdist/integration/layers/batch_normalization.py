@@ -69,15 +69,19 @@ def patch_batch_normalization(patch: Patch) -> None:
 
 
 def _separating_traces(make: Callable[..., FunctionContext]) -> Callable[..., FunctionContext]:
-    """Wraps the cache key of `tf.function`, so that steps that synchronize get their own traces."""
+    """Wraps the cache key of `tf.function`, so that steps that synchronize get their own traces.
+
+    So does the global trace, whose device a replica may have too.
+    """
 
     @functools.wraps(make)
     def make_context(*args: object, **kwargs: object) -> FunctionContext:
         key = make(*args, **kwargs)
         replica = tf.distribute.get_replica_context()
-        if replica is not None and is_ours(replica.strategy) and step_context().syncs_batch_norm:
-            return key._replace(context=(key.context, "synchronized"))
-        return key
+        if replica is None or not is_ours(replica.strategy):
+            return key
+        kind = step_context().syncs_batch_norm, is_tracing_globally()
+        return key._replace(context=(key.context, kind)) if any(kind) else key
 
     return make_context
 
