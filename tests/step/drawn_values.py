@@ -9,11 +9,12 @@ import tfdist
 X = np.ones((8, 1), "float32")
 
 
-def fit(loss="mse", transform=lambda x: x, samples=8, **options):
+def fit(loss="mse", transform=lambda x: x, samples=8, batch_size=None, **options):
     inputs = keras.Input((1,))
     model = keras.Model(inputs, transform(keras.layers.Dense(1)(inputs)))
     model.compile("sgd", loss, **options)
-    model.fit(X[:samples], X[:samples], verbose=0)
+    x = np.ones((samples, 1), "float32")
+    model.fit(x, x, batch_size, verbose=0)
     return model
 
 

@@ -16,6 +16,7 @@ from tfdist.errors import RankMismatchError, UnsupportedError
 from tfdist.state.summaries import summarize
 from tfdist.step.agreement import checker
 from tfdist.step.agreement.constants import Constant, differences
+from tfdist.sync import LocalSGD
 
 Dataset = tf.data.Dataset
 LABELS = np.arange(16)[:, None]
@@ -62,6 +63,13 @@ def test_a_draw_during_the_trace_hides_no_constant():
     # Rank 1 traces the last batch alone, and draws again.
     model = drawn_values.beside_a_draw(3.0)
     model.fit(FEATURES[:15], FEATURES[:15], 8, epochs=2, verbose=0)
+    model.evaluate(FEATURES[:8], FEATURES[:8], verbose=0)
+
+
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_rank_may_trace_and_draw_more_often_within_a_round():
+    tfdist.distribute(sync=LocalSGD(2))
+    model = drawn_values.beside_a_draw(3.0, samples=15, batch_size=8)
     model.evaluate(FEATURES[:8], FEATURES[:8], verbose=0)
 
 

@@ -65,6 +65,7 @@ class _Status(NamedTuple):
     outside: Sequence[Value] = ()
     after_draws: int | None = None
     has_drawn_alone: bool = False
+    num_drawing_traces: int = 0
 
 
 class _Details(NamedTuple):
@@ -80,6 +81,7 @@ class AgreementChecker:
     Attributes:
         refused: The outside variables of the steps that were refused for their values.
         has_drawn_alone: Whether a trace that only some ranks made has drawn random numbers.
+        num_drawing_traces: How many traces have drawn some since the last comparison.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
@@ -93,6 +95,7 @@ class AgreementChecker:
         self._eager_metrics: dict[str, SummedMetrics] = {}
         self.refused: list[OutsideVariables] = []
         self.has_drawn_alone = False
+        self.num_drawing_traces = 0
 
     @property
     def rank(self) -> int:
@@ -239,6 +242,7 @@ class StepComparison:
         """
         state = random_state().tobytes()
         self._after_draws = None if state == self._random_state else zlib.crc32(state)
+        self._checker.num_drawing_traces += self._after_draws is not None
         # On a shard, integers such as shapes and seeds differ by rank.
         self._constants = constants_of(ops, with_integers=not batch_sizes) + tables_of(ops)
         self._checksum = _checksum(self._constants)
@@ -270,8 +274,10 @@ class StepComparison:
             self._outside_values,
             self._after_draws,
             self._checker.has_drawn_alone,
+            self._checker.num_drawing_traces,
         )
         statuses = [_Status(*json.loads(text)) for text in gather(json.dumps(own))]
+        self._checker.num_drawing_traces = 0
         try:
             self._compare(statuses, gather)
         except RankMismatchError:
@@ -316,9 +322,13 @@ class StepComparison:
 
 def _has_drawn_alone(statuses: Sequence[_Status]) -> bool:
     """Returns whether only some ranks have made a trace that drew numbers, now or earlier."""
-    draws = [status.after_draws is not None for status in statuses if status.is_new_trace]
-    is_now = any(draws) and len(draws) < len(statuses)
-    return is_now or any(status.has_drawn_alone for status in statuses)
+    # If a rank has traced without a draw, the others' draws were those of threads that read input.
+    counts = {
+        status.num_drawing_traces
+        for status in statuses
+        if status.num_drawing_traces or not status.is_new_trace
+    }
+    return len(counts) > 1 or any(status.has_drawn_alone for status in statuses)
 
 
 def _are_traces_comparable(statuses: Sequence[_Status]) -> bool:
