@@ -122,6 +122,25 @@ def test_weights_may_differ_on_purpose_by_one_ranks_training_or_by_rounding():
     assert output.count(DIFFERENT_AT_EXIT) == 3
 
 
+def run_loops_within_one_call():
+    def train(step, batches):
+        for x in batches:
+            step(x)
+
+    for convert in (tf.data.Dataset.from_tensor_slices, tf.constant):
+        strategy = tfdist.HierarchicalStrategy()
+        # The ranks differ only after 20 updates, as when rounding errors grow.
+        batches = convert(np.stack([X] * 20 + [X + strategy.rank]))
+        with strategy.scope():
+            tf.function(train)(tf.function(step_of(create_model(), sgd())), batches)
+
+
+@pytest.mark.slow
+def test_a_loop_within_one_call_only_warns_at_exit():
+    output = run_on_ranks(run_loops_within_one_call, Layout(2, 1, "mpi"), 120)
+    assert output.count(DIFFERENT_AT_EXIT) == 2
+
+
 @pytest.mark.essential
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_distributed_step_discards_no_training_of_another_rank():

@@ -54,14 +54,16 @@ class _Updated:
     Attributes:
         reference: The variable.
         copy: Its first copy, which outlives a deleted model until its checksum is taken.
-        num_updates: How many updates have begun.
+        num_updates: How many updates have begun. A loop in a graph counts once for each call.
         early: Its value after `_EARLY_UPDATES` of them.
+        has_looped: Whether one of those was such a loop, so that `early` may not be early.
     """
 
     reference: weakref.ref[tf.Variable]
     copy: tf.Variable
     num_updates: int = 0
     early: Summary | None = None
+    has_looped: bool = False
 
 
 class _Training(NamedTuple):
@@ -70,18 +72,22 @@ class _Training(NamedTuple):
     shapes: int = 0
     checksum: int = 0
     early: tuple[float, ...] = ()
+    has_looped: bool = False
 
     def plus(self, weights: Iterable[_Updated]) -> _Training:
-        shapes, total, early = self.shapes, self.checksum, self.early
+        shapes, total, early, has_looped = self
         for weight in weights:
             summary = weight.early or summarize_variable(weight.copy)
             shapes += zlib.crc32(repr(summary.shape).encode())
             total += checksum([weight.copy])
             early = tuple(map(sum, itertools.zip_longest(early, summary.numbers, fillvalue=0.0)))
-        return _Training(shapes, total, early)
+            has_looped |= weight.has_looped
+        return _Training(shapes, total, early, has_looped)
 
     def differs_from(self, other: _Training) -> bool:
         """Returns whether the weights have differed early by more than rounding, and still do."""
+        if self.has_looped or other.has_looped:
+            return False
         ours, theirs = (Summary("float32", [], list(one.early)) for one in (self, other))
         return self.checksum != other.checksum and not are_alike(ours, theirs)
 
@@ -98,7 +104,7 @@ class UndistributedUpdates:
         self._updated: dict[int, _Updated] = {}  # by the id of the first copy
         self._deleted = _Training()
 
-    def record(self, variables: list[tf.Variable]) -> None:
+    def record(self, variables: list[tf.Variable], *, is_in_loop: bool) -> None:
         """Notes that an optimizer is about to update variables, and warns the first time."""
         world = self._group.global_world
         if world.has_other_replicas and world.rank == 0 and not self._has_warned:
@@ -115,6 +121,7 @@ class UndistributedUpdates:
                 weight = self._updated.setdefault(id(copy), _Updated(weakref.ref(variable), copy))
                 if weight.num_updates == _EARLY_UPDATES:
                     weight.early = summarize_variable(copy)
+                weight.has_looped |= is_in_loop and weight.early is None
                 weight.num_updates += 1
 
     def trained(self, variables: list[tf.Variable]) -> list[tf.Variable]:

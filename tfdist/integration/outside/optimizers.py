@@ -65,10 +65,11 @@ def apply_anywhere(update: Update, gradients: Sequence[Gradient]) -> object:
         state = _distributed(optimizer_variables(optimizer))
         name = type(optimizer).__name__
         initial_values = runner_of(strategy).initial_values
+        is_in_loop = _is_in_loop()
 
         def begin() -> None:
             _check_unsharded(name, [*weights, *state])
-            initial_values.undistributed.record(weights)
+            initial_values.undistributed.record(weights, is_in_loop=is_in_loop)
             initial_values.assignments.record_update(weights)
 
         if not in_save_context():
@@ -104,6 +105,17 @@ def _distributed(variables: Iterable[tf.Variable]) -> list[tf.Variable]:
         if variable is not None:
             distributed.append(variable)
     return distributed
+
+
+def _is_in_loop() -> bool:
+    """Returns whether the body of a loop is being traced, or a function that it calls."""
+    graph = tf.compat.v1.get_default_graph()
+    while graph.building_function:
+        # AutoGraph turns a loop over a dataset into `Dataset.scan`.
+        if type(graph).__name__ == "WhileBodyFuncGraph" or graph.name.startswith("Dataset_"):
+            return True
+        graph = graph.outer_graph
+    return False
 
 
 def _check_supported(optimizer: keras.optimizers.Optimizer) -> None:
