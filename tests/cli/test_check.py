@@ -83,6 +83,23 @@ def test_the_key_is_not_exposed_to_other_users(launcher, is_given, monkeypatch):
     assert has_key == [is_given]
 
 
+@pytest.mark.parametrize("launcher", ["horovodrun", "mpirun", "tensorflow"])
+def test_unencrypted_trials_between_hosts_get_only_paths_and_devices(launcher, monkeypatch):
+    private = {"TF_TOKEN", "KERAS_TOKEN", "TFDIST_TOKEN", "HF_TOKEN"}
+    needed = {"PYTHONPATH", "LD_LIBRARY_PATH", "CUDA_VISIBLE_DEVICES", "SSH_AUTH_SOCK"}
+
+    def start(argv, env, **_):
+        assert needed <= set(env)
+        assert private & {*env, *argv} == (private if launcher == "tensorflow" else set())
+        raise InterruptedError
+
+    for name in private | needed:
+        monkeypatch.setenv(name, "value")
+    monkeypatch.setattr(subprocess, "Popen", start)
+    with pytest.raises(InterruptedError):
+        try_launcher(launcher, Job(0, ("a", "b"), ("x.py",)), 1)
+
+
 def test_one_rank_alone():
     report = probe(create_communicator("local"))
     assert (report["ranks"], report["sum_is_right"], report["sums_by"], report["bytes_per_s"]) == (

@@ -108,7 +108,7 @@ TWO_HOSTS = {"hosts": ("a", "b")}
         ),
         (
             {"trials": (Trial("mpirun", error="x"),), **TWO_HOSTS},
-            "failure",
+            "warning",
             "could not all-reduce on a, b: x.*-H a,b -m tfdist.cli.probe",
         ),
         (
@@ -191,3 +191,17 @@ def test_only_a_low_limit_on_locked_memory_with_rdma_warns(limit, has_rdma, warn
     monkeypatch.setattr(resource, "getrlimit", limits.get)
     machine = facts(locked_bytes=read_locked_bytes(), has_rdma=has_rdma)
     assert bool(listed(machine, "warning")) == warns
+
+
+@pytest.mark.parametrize(
+    ("launcher", "hosts", "level"),
+    [
+        ("mpirun", ("a", "b"), "warning"),
+        ("horovodrun", ("a", "b"), "warning"),
+        ("tensorflow", ("a", "b"), "failure"),
+        ("mpirun", ("localhost:2",), "failure"),
+    ],
+)
+def test_between_hosts_only_the_default_launcher_must_work(launcher, hosts, level):
+    findings = find(facts(hosts=hosts, trials=(Trial(launcher, error="No route."),)))
+    assert [finding.level for finding in findings if "No route." in finding.what] == [level]

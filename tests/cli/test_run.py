@@ -13,6 +13,7 @@ from tests.support.harness import launch_environ, skip_unless_installed
 from tfdist.cli import horovodrun
 from tfdist.cli.app import app
 from tfdist.cli.arguments import encode_arguments
+from tfdist.cli.run import inherited_environ
 from tfdist.cluster.events import MARKER
 
 SCRIPT = """
@@ -379,6 +380,36 @@ def test_mpi_does_not_start_on_hosts_that_it_has_not_connected(tmp_path):
     )
     assert result.returncode
     assert "pass --launcher mpirun to tfdist run: cannot open" in result.stdout + result.stderr
+
+
+def launcher_environ(monkeypatch, *options):
+    """Returns the environment in which `tfdist run` would start its launcher."""
+    seen = {}
+    monkeypatch.setattr("tfdist.cli.run.follow", lambda _, environ, *a, **k: seen.update(environ))
+    monkeypatch.setattr("os.execvpe", lambda _, argv, environ: seen.update(environ))
+    assert run(*options, "program").exit_code == 0
+    return seen
+
+
+def test_mpi_is_blocked_only_for_several_ranks_without_a_named_launcher(monkeypatch):
+    hosts = ("-H", "127.0.1.1,127.0.1.2")
+    assert "--launcher tensorflow" in launcher_environ(monkeypatch, *hosts)["MPI4PY_LIBMPI"]
+    for options in (("--launcher", "tensorflow", *hosts), ("-H", "127.0.1.1")):
+        assert "MPI4PY_LIBMPI" not in launcher_environ(monkeypatch, *options)
+
+
+@pytest.mark.parametrize("size", ["1", "2"])
+def test_a_job_that_a_rank_starts_may_use_mpi(size, monkeypatch):
+    expected = launcher_environ(monkeypatch, "-np", size)
+    outer = launcher_environ(monkeypatch, "-H", "127.0.1.1,127.0.1.2")
+    for name in ("MPI4PY_LIBMPI", "OMPI_MCA_pml"):
+        monkeypatch.setenv(name, outer[name])
+    inner = launcher_environ(monkeypatch, "-np", size)
+    for name in ("MPI4PY_LIBMPI", "OMPI_MCA_pml"):
+        assert inner.get(name) == expected.get(name)
+        assert name not in inherited_environ("pmix")
+    monkeypatch.setenv("OMPI_MCA_pml", "ucx")
+    assert launcher_environ(monkeypatch, "-np", size)["OMPI_MCA_pml"] == "ucx"
 
 
 def test_horovodrun_is_refused_where_it_would_show_the_environment(monkeypatch, capsys):

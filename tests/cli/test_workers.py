@@ -113,7 +113,28 @@ def have_ended(processes):
     return not psutil.wait_procs(left, timeout=10)[1]
 
 
-def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch):
+@pytest.fixture
+def ssh_config(monkeypatch, tmp_path):
+    """Replaces ssh by a program that only prints the settings of a few aliases."""
+    ssh = tmp_path / "ssh"
+    ssh.write_text(
+        '#!/bin/sh\n[ "$1" = -G ] || exit 1\necho user me\ncase "$*" in\n'
+        '*" me@gpu1 "*) echo hostname 10.0.0.1;;\n'
+        '*" gpu2 "*) echo hostname 2001:db8::2;;\n'
+        '*" tunnel "*) echo hostname localhost;;\n'
+        "*) exit 255;;\nesac\n"
+    )
+    ssh.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+
+def test_peers_get_the_address_behind_an_ssh_alias(ssh_config):
+    hosts = ("me@gpu1", "gpu2", "tunnel", "unknown")
+    names = peer_names(Job(0, hosts, ARGV), hosts)
+    assert names == ["10.0.0.1", "[2001:db8::2]", "tunnel", "unknown"]
+
+
+def test_each_rank_knows_the_addresses_as_others_see_them(monkeypatch, ssh_config):
     monkeypatch.setattr("socket.gethostname", lambda: "a")
     job = Job(0, ("localhost:2", "me@b"), ARGV, ssh_port=22)
     starts = [rank_command(job, _rank_hosts(job), [1, 2, 3], rank) for rank in range(3)]
@@ -162,7 +183,7 @@ def test_the_folder_may_be_absent_elsewhere():
     assert str(pathlib.Path.cwd()) in argv[-1]
 
 
-def test_peer_names():
+def test_peer_names(ssh_config):
     own = socket.gethostname()
     assert peer_names(Job(2, (), ARGV), ["localhost", own]) == ["127.0.0.1"] * 2
     assert peer_names(Job(2, (), ARGV), ["localhost", "b"]) == [own, "b"]

@@ -4,7 +4,8 @@ import dataclasses
 from collections.abc import Iterator
 
 from tfdist._compat.versions import is_keras_too_old, name_stack, OLDEST_KERAS, STACKS
-from tfdist.cli.facts import Facts, Trial
+from tfdist.cli.facts import Facts, is_unencrypted, Trial
+from tfdist.cli.start import Job
 from tfdist.cluster.backends import LAUNCHERS
 from tfdist.cluster.capability import find_conflict
 
@@ -101,6 +102,9 @@ def _backends(facts: Facts) -> Iterator[Finding]:
 
 
 def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
+    # The default launcher between hosts does not need the others.
+    job = Job(0, facts.hosts, ("-m", "tfdist.cli.probe"))
+    level = "warning" if is_unencrypted(trial.launcher, job) else "failure"
     if trial.found is None:
         where = f"on {', '.join(facts.hosts)}" if facts.hosts else "here"
         where_to_run = f"-H {','.join(facts.hosts)}" if facts.hosts else "-np 2"
@@ -109,11 +113,11 @@ def _trial(trial: Trial, facts: Facts, install: str) -> Iterator[Finding]:
         if install:
             remedy += f"; or {install}"
         yield Finding(
-            "failure", f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy
+            level, f"{trial.launcher} could not all-reduce {where}: {trial.error}", remedy
         )
     elif not trial.found["sum_is_right"]:
         yield Finding(
-            "failure", f"The all-reduce under {trial.launcher} gives a wrong result.", install
+            level, f"The all-reduce under {trial.launcher} gives a wrong result.", install
         )
     elif facts.devices and "GPU" in facts.devices[0] and trial.found["sums_by"] == "Gloo":
         what = "Horovod was built without NCCL: GPU gradients are copied through host memory."

@@ -25,6 +25,14 @@ from tfdist.cluster.tf_config import read_tf_config, write_tf_config
 from tfdist.comm.backends.tcp.rendezvous import find_peers, Peers
 from tfdist.errors import InvalidArgumentError, TfdistError
 
+# These keep MPI from starting. mpi4py's wheels fail to load a library that does not exist, and
+# print its name. In other builds, Open MPI fails to find the component.
+MPI_GUARD = dict.fromkeys(
+    ("MPI4PY_LIBMPI", "OMPI_MCA_pml"),
+    "if the script does not communicate by MPI pass --launcher tensorflow and "
+    "otherwise pass --launcher mpirun to tfdist run",
+)
+
 
 def read_node(environ: Mapping[str, str], processes: int = 1) -> Launch | None:
     """Returns this command's task in the job around it, with a `master` if one is known."""
@@ -149,7 +157,12 @@ def check_is_head_node(environ: Mapping[str, str]) -> None:
 def without_outer_launcher(environ: Mapping[str, str], launcher: str) -> dict[str, str]:
     """Returns an environment in which no surrounding launcher takes precedence over `launcher`."""
     hidden = OVERRIDE_TF_CONFIG if launcher == "tensorflow" else (TORCHRUN_ID,)
-    return {name: value for name, value in environ.items() if name not in hidden}
+    return {name: value for name, value in without_mpi_guard(environ).items() if name not in hidden}
+
+
+def without_mpi_guard(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns an environment without the `MPI_GUARD` of a surrounding job."""
+    return {name: value for name, value in environ.items() if MPI_GUARD.get(name) != value}
 
 
 def isolating_variables(job: Job, launcher: str, environ: Mapping[str, str]) -> dict[str, str]:

@@ -1,9 +1,11 @@
 """The built-in launcher's ranks on other hosts: one ssh connection per host, to its `agent`."""
 
 import contextlib
+import functools
 import json
 import os
 import queue
+import re
 import shlex
 import signal
 import subprocess
@@ -14,13 +16,15 @@ from typing import IO
 
 from tfdist.cli.agent import EXIT_MARKER, EXIT_RECORD, write_all
 from tfdist.cli.environ import export_line, forwarded_environ, with_exports
+from tfdist.cli.hosts import split_user
 from tfdist.cli.rank import kill_with_parent
-from tfdist.cli.start import Job, ssh_command
+from tfdist.cli.start import is_address, Job, ssh_command
 from tfdist.cluster.launch import KEY, secret
 
 FILES_PER_HOST = 2  # the stdin and stdout of ssh
 _CONNECTION_LOST = 255  # as ssh reports it
 _AGENT_FAILED = (1, 126, 127)  # Python's code for an import error, and a shell's for no Python
+_SETTINGS_S = 30.0  # for ssh to print its settings
 
 
 def agent_command(job: Job, host: str) -> list[str]:
@@ -28,6 +32,32 @@ def agent_command(job: Job, host: str) -> list[str]:
     agent = shlex.join([sys.executable, "-m", "tfdist.cli.agent"])
     script = f"cd {shlex.quote(os.getcwd())} 2> /dev/null; exec {agent}"
     return ssh_command(job, host, with_exports(script))
+
+
+def host_address(job: Job, host: str) -> str:
+    """Returns the name or address of a host, which may be an alias that only ssh knows."""
+    name = split_user(host)[1]
+    if is_address(host) or ":" in name:
+        return name
+    program, *arguments = ssh_command(job, host, "true")
+    address = _read_hostname(program, "-G", *arguments)
+    # Loopback is this end of a tunnel, which other hosts cannot use.
+    if not address or address in ("localhost", "127.0.0.1", "::1"):
+        return name
+    return f"[{address}]" if ":" in address else address
+
+
+@functools.cache
+def _read_hostname(*argv: str) -> str:
+    """Returns the `hostname` that an `ssh -G` prints, or "" if it fails."""
+    try:
+        output = subprocess.check_output(
+            argv, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=_SETTINGS_S
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ""  # the login will report the error
+    match = re.search(r"^hostname (\S+)$", os.fsdecode(output), re.MULTILINE)
+    return match[1] if match else ""
 
 
 class RemoteHost:

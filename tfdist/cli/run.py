@@ -20,6 +20,7 @@ import shlex
 import shutil
 import signal
 import sys
+from collections.abc import Mapping
 from typing import Annotated
 
 import typer
@@ -32,8 +33,10 @@ from tfdist.cli.hosts import are_same_hosts, load_hostfile, read_hosts
 from tfdist.cli.node import (
     check_is_head_node,
     isolating_variables,
+    MPI_GUARD,
     read_node,
     resolve_node,
+    without_mpi_guard,
     without_outer_launcher,
 )
 from tfdist.cli.pmix import find_library, shared_memory_environ
@@ -49,12 +52,6 @@ from tfdist.errors import InvalidArgumentError, LaunchError
 _WARNINGS = "1"
 _NO_FAILURE = (0, PREEMPTED, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 _ERRORS = "2"
-# mpi4py's wheels fail to load a library that does not exist, and print its name. In other builds,
-# Open MPI fails to find the component.
-_WITHOUT_MPI = dict.fromkeys(
-    ("MPI4PY_LIBMPI", "OMPI_MCA_pml"),
-    "to use MPI on these hosts pass --launcher mpirun to tfdist run",
-)
 
 
 def run(
@@ -204,17 +201,19 @@ def run(
     except (LaunchError, OSError, ValueError) as error:
         raise typer.BadParameter(str(error)) from error
 
-    if launcher == "auto" and chosen == "tensorflow" and job.hosts and not job.min_processes:
+    guard: dict[str, str] = {}
+    is_default_ssh = launcher == "auto" and chosen == "tensorflow" and bool(job.hosts)
+    if is_default_ssh and job.size > 1 and not job.min_processes:
         # If the script started MPI, each rank would be alone in its `COMM_WORLD`.
-        settings |= _WITHOUT_MPI
-        job = dataclasses.replace(job, exports=(*job.exports, *_WITHOUT_MPI))
+        guard = MPI_GUARD
+        job = dataclasses.replace(job, exports=(*job.exports, *guard))
 
     # Without a launcher there is no output to merge, so this process becomes the script.
     follows = chosen != "none"
     launched = job
     if follows:
         launched = _with_rank_wrapper(job, chosen, all_output=all_output)
-    start, variables = job_command(launched, chosen, settings, is_separate=follows)
+    start, variables = job_command(launched, chosen, settings | guard, is_separate=follows)
     if as_json:
         _print_json(job, chosen, start, variables)
         return
@@ -223,7 +222,7 @@ def run(
     if verbose or dry_run:
         typer.echo(f"+ {line}", err=True)
     _print_warnings(job, chosen)
-    environ = _launcher_environ(job, chosen, variables | node_variables)
+    environ = _launcher_environ(job, chosen, variables | node_variables) | guard
     if dry_run:
         return
 
@@ -256,7 +255,7 @@ def _print_warnings(job: Job, launcher: str) -> None:
 
 def _launcher_environ(job: Job, launcher: str, variables: dict[str, str]) -> dict[str, str]:
     """Returns the launcher's environment, without the variables that it must not forward."""
-    environ = {**os.environ, **variables}
+    environ = without_mpi_guard(os.environ) | variables
     if launcher != "none":
         environ = without_outer_launcher(environ, launcher)
     if launcher != "horovodrun":
@@ -307,12 +306,19 @@ def _given_hosts(hosts: list[str] | None, hostfile: pathlib.Path | None) -> tupl
 
 
 def job_command(
-    job: Job, launcher: str, settings: dict[str, str] | None = None, *, is_separate: bool = True
+    job: Job,
+    launcher: str,
+    settings: dict[str, str] | None = None,
+    *,
+    is_separate: bool = True,
+    inherited: Mapping[str, str] = os.environ,
 ) -> tuple[list[str], dict[str, str]]:
     """Returns the command line and extra environment variables to start a job with this Python.
 
     Unless `is_separate`, a single process joins the job of a surrounding launcher or platform.
+    `inherited` is the environment to which the caller adds the extra variables.
     """
+    inherited = without_mpi_guard(inherited)
     defaults = {"TF_CPP_MIN_LOG_LEVEL": _ERRORS if job.min_processes else _WARNINGS}
     if launcher != "none":
         # Otherwise each process would order a set, such as a vocabulary, differently.
@@ -320,18 +326,18 @@ def job_command(
     if not sys.stdout.isatty():
         # mpirun gives a script a terminal even if its output goes to a file.
         defaults |= {"NO_COLOR": "1", "TTY_COMPATIBLE": "0"}
-    extra = {name: value for name, value in defaults.items() if name not in os.environ}
+    extra = {name: value for name, value in defaults.items() if name not in inherited}
     if job.size > 1 and _cannot_connect_horovod(launcher):
         # Horovod's own `init` would make each process a job by itself. This value makes it fail.
         extra["HOROVOD_CONTROLLER"] = "none"
     if launcher in (PMIX, "mpirun") and job.is_local:
-        extra |= shared_memory_environ(job.size, os.environ)
+        extra |= shared_memory_environ(job.size, inherited)
     if settings:
         extra |= settings
     if is_separate:
         extra |= isolating_variables(job, launcher, os.environ)
 
-    environ = {"PATH": "", **os.environ, **extra}
+    environ = {"PATH": "", **inherited, **extra}
     start, variables = command(
         job,
         launcher,

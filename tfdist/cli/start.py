@@ -160,7 +160,7 @@ def choose_launcher(job: Job, works: Mapping[str, bool], environ: Mapping[str, s
 
     if works.get("mpirun") and any(name in environ for name in _STARTS_WITHOUT_SSH):
         raise _must_choose("mpirun", "start ranks through this cluster's scheduler", "to use SSH")
-    if job.interface and not all(_is_address(host) for host, _ in job.slots):
+    if job.interface and not all(is_address(host) for host, _ in job.slots):
         for name in ("mpirun", "horovodrun"):
             if works.get(name):
                 need = "apply --interface to hosts that -H gives by name"
@@ -168,7 +168,8 @@ def choose_launcher(job: Job, works: Mapping[str, bool], environ: Mapping[str, s
     return "tensorflow"
 
 
-def _is_address(host: str) -> bool:
+def is_address(host: str) -> bool:
+    """Returns whether a host is given by its IPv4 address."""
     return re.fullmatch(r"\d+(\.\d+){3}", split_user(host)[1]) is not None
 
 

@@ -26,7 +26,7 @@ from tfdist.cli.host_pool import discover, HostPool
 from tfdist.cli.hosts import local_names, read_hosts, split_user
 from tfdist.cli.node import node_rank_environ
 from tfdist.cli.pmix import PmixServer, serve
-from tfdist.cli.remote import FILES_PER_HOST, RemoteHost, RemoteRank
+from tfdist.cli.remote import FILES_PER_HOST, host_address, RemoteHost, RemoteRank
 from tfdist.cli.signals import CTRL_C, GRACE_PERIOD_S, KILL
 from tfdist.cli.start import Job, raise_file_limit
 from tfdist.cluster.launch import (
@@ -132,7 +132,11 @@ def peer_names(job: Job, hosts: Sequence[str]) -> list[str]:
     names = [split_user(host)[1] for host in hosts]
     if not may_span_hosts and all(name in local for name in names):
         return ["127.0.0.1"] * len(hosts)
-    return [socket.gethostname() if name in local else name for name in names]
+    addresses = {
+        host: socket.gethostname() if name in local else host_address(job, host)
+        for host, name in dict(zip(hosts, names, strict=True)).items()
+    }
+    return [addresses[host] for host in hosts]
 
 
 class Workers:
