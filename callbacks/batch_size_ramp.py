@@ -216,7 +216,8 @@ class BatchSizeRamp(RateFactor):
         if epoch > 0 and self._decay is None and not self._knows_growth:
             raise InvalidArgumentError(
                 "This BatchSizeRamp cannot know which size an earlier run had reached. Resume with "
-                "CheckpointAndResume, reuse the earlier `fit`'s callback, or start at epoch 0.",
+                "CheckpointAndResume, reuse the earlier `fit`'s callback and optimizer, or start "
+                "at epoch 0.",
                 schedule=self.schedule,
                 initial_epoch=epoch,
             )

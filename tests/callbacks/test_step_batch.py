@@ -14,7 +14,7 @@ from tfdist import callbacks as ours
 from tfdist import HierarchicalStrategy
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.data import rampable
-from tfdist.errors import UnsupportedError
+from tfdist.errors import InvalidArgumentError, UnsupportedError
 
 keras_3_only = pytest.mark.skipif(not KERAS_3, reason="Keras 2 refuses this")
 
@@ -205,4 +205,6 @@ def test_a_ramp_starts_again_with_a_new_optimizer():
     log = keras.callbacks.LambdaCallback(on_epoch_end=lambda _, logs: logs.update(constant=1.0))
     data = rampable(samples(), 2)
     assert fit(build(), [log, ramp], data, epochs=3)["batch_size"] == [2, 2, 4]
-    assert fit(build(), [log, ramp], data, initial_epoch=3, epochs=4)["batch_size"] == [2]
+    assert fit(build(), [log, ramp], data, epochs=3)["batch_size"] == [2, 2, 4]
+    with refused(InvalidArgumentError, schedule="plateau", initial_epoch=3):
+        fit(build(), [log, ramp], data, initial_epoch=3, epochs=4)
