@@ -566,7 +566,7 @@ class CheckpointAndResume(ControlCallback):
                 state["metrics"] = Shard.whole(metric_state(self.model, runner.group))
             about = self._about
             if self._script_state is not None:
-                shards, of_script = self._script_state.save()
+                shards, of_script = self._script_state.save(has_ended=overrides is not None)
                 state.update(shards)
                 about = about | of_script
             writer.prepare(state, about, lambda: frozen_checksums(self.model, state))

@@ -27,6 +27,7 @@ from tfdist.integration.fit.ramped_input import array_batch_size
 from tfdist.integration.fit.settings import without_rates
 from tfdist.state import job_seeds
 from tfdist.state.checkpoint_file import About
+from tfdist.state.checkpoint_reader import from_chief
 from tfdist.step.runner import runner_of
 
 _ANOTHER_FIT = (
@@ -237,8 +238,11 @@ class RunIdentity:
             job_seeds.note_resumption()
         earlier = _earlier_fits.get(self._key(self._id))
         self._is_first_fit = earlier is None
-        if about is not None and earlier is not None and earlier.has_finished:
-            self.follows_own_fit = _place_of(about) <= (earlier.epochs, 0)
+        if about is not None:
+            end = (earlier.epochs, 0) if earlier is not None and earlier.has_finished else ()
+            # A worker that has joined the previous `fit` has no record of it.
+            group = runner_of(self._call.model.distribute_strategy).group
+            self.follows_own_fit = from_chief(group, lambda: _place_of(about) <= end)
         _earlier_fits[self._key(self._id)] = self._fit
 
     def finish(self) -> None:

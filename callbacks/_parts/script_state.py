@@ -37,6 +37,7 @@ class ScriptState:
         self, model: keras.Model, excluded: Sequence[object], *, follows_own_fit: bool
     ) -> None:
         self._follows_own_fit = follows_own_fit
+        self._attributes = b""  # as last saved or loaded
         self._runner = runner_of(model.distribute_strategy)
         self._outside = SavedOutside(model, excluded)
         # A callback may be excluded through the `RankZeroOnly` around it.
@@ -59,13 +60,20 @@ class ScriptState:
         """
         self._outside.paths()
 
-    def save(self) -> tuple[dict[str, Shard], About]:
-        """Returns this rank's shards, and the metadata. This is a collective."""
+    def save(self, *, has_ended: bool) -> tuple[dict[str, Shard], About]:
+        """Returns this rank's shards, and the metadata. This is a collective.
+
+        Args:
+            has_ended: Whether `on_train_end` has run. What callbacks change there is not saved,
+                since a restart runs it again.
+        """
         group = self._runner.group
         paths, attributes, refusal = [], b"", None
         try:
             paths = self._outside.paths()
-            attributes = b"" if group.rank else callback_attributes.save(self._callbacks)
+            if group.rank == 0 and not has_ended:
+                self._attributes = callback_attributes.save(self._callbacks)
+            attributes = b"" if group.rank else self._attributes
         except UnsupportedError as error:
             refusal = error.description, error.received
 
@@ -92,8 +100,9 @@ class ScriptState:
     def restore_callbacks(self, attributes: np.ndarray | None) -> None:
         """Loads the array of the callbacks' attributes, if the checkpoint has one."""
         if attributes is not None:
+            self._attributes = attributes.tobytes()
             callback_attributes.restore(
-                self._callbacks, attributes.tobytes(), keeps_numbers=self._follows_own_fit
+                self._callbacks, self._attributes, keeps_numbers=self._follows_own_fit
             )
 
 

@@ -1,11 +1,14 @@
 """The numbers that a callback changes in closures and globals are saved, and nothing else is."""
 
 import argparse
+import collections
 import io
 import os
 import pathlib
+import signal
 import time
 import types
+import weakref
 
 import keras
 import numpy as np
@@ -146,8 +149,15 @@ def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
             state.file = io.StringIO()
             config["step"] += 1
             data[0, 0] += 1
-            vars(state)["unused"] += 1  # as the input would
+            vars(state)["unused"] = state.unused + 1  # as the input or a signal handler would
+            others[signal.SIGINT] += 1
 
+        class Log(collections.defaultdict):
+            def __init__(self):
+                super().__init__(list)
+
+        others = {"log": Log(), "gone": weakref.proxy(Log()), signal.SIGINT: 0}
+        others["again"] = others
         return state, config, data, keras.callbacks.LambdaCallback(on_epoch_end=look)
 
     model, _ = run(tmp_path, 2, start()[-1])
@@ -160,30 +170,41 @@ def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
     assert data[0, 0] == 1
 
 
-def test_restoring_a_variable_does_not_overwrite_what_it_referred_to(tmp_path):
+def test_restoring_keeps_what_variables_share(tmp_path):
     def start():
         phases = ([1.0], [2.0], [3.0])
         phase = phases[0]
+        curve = []
+        curves = (curve, [])
 
         def advance(epoch, logs):
             nonlocal phase
             phase = phases[epoch]
+            curves[0].append(epoch)
 
-        return keras.callbacks.LambdaCallback(advance), lambda: (phase, phases)
+        return keras.callbacks.LambdaCallback(advance), lambda: (phase, phases, curve)
 
     run(tmp_path, 2, start()[0])
     callback, state = start()
     run(tmp_path, 2, callback)
-    assert state() == ([2.0], ([1.0], [2.0], [3.0]))
+    assert state() == ([2.0], ([1.0], [2.0], [3.0]), [0, 1])
 
 
 def fit_in_parts(folder, num_parts):
-    """Returns the epochs that the last part notes; the script clears their list before each."""
+    """Returns the epochs that the last part notes, and the large array that the first assigns."""
     model = mlp()
     model.compile(keras.optimizers.SGD(0.1), "mse")
     noted = []
+    weights = np.zeros(100_000)
+
+    def note(epoch, logs):
+        nonlocal weights
+        noted.append(epoch)
+        if epoch == 0:
+            weights = np.ones(100_000)
+
     callbacks = [
-        keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: noted.append(epoch)),
+        keras.callbacks.LambdaCallback(on_epoch_end=note),
         keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.1 / (epoch + 2)),
     ]
     with in_one_process():
@@ -191,13 +212,28 @@ def fit_in_parts(folder, num_parts):
             noted.clear()
             checkpoint = tfdist.callbacks.CheckpointAndResume(folder)
             model.fit(*some_data(), epochs=part + 1, verbose=0, callbacks=[checkpoint, *callbacks])
-    return noted
+    return noted, weights.mean()
 
 
 @pytest.mark.slow
 def test_a_script_that_calls_fit_repeatedly_keeps_its_own_changes_and_can_restart(tmp_path):
-    assert fit_in_parts(tmp_path, 2) == [1]
-    assert fit_in_parts(tmp_path, 3) == [2]
+    assert fit_in_parts(tmp_path, 2) == ([1], 1)
+    assert fit_in_parts(tmp_path, 3) == ([2], 1)
+
+
+@pytest.mark.slow
+def test_what_the_end_of_training_changes_is_not_repeated_by_a_restart(tmp_path):
+    def scores_of_run():
+        scores = []
+        callbacks = [
+            keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: logs.update(age=epoch)),
+            keras.callbacks.EarlyStopping("age", mode="min", restore_best_weights=True),
+            keras.callbacks.LambdaCallback(on_train_end=lambda logs: scores.append(1.0)),
+        ]
+        run(tmp_path, 3, *callbacks)
+        return scores
+
+    assert scores_of_run() == scores_of_run() == [1.0]
 
 
 @pytest.mark.slow

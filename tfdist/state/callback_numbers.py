@@ -1,4 +1,4 @@
-"""Saves the numbers that change during `fit` in the closures and globals of callbacks.
+"""Saves the numbers that callbacks change during `fit` in their closures and globals.
 
 Unlike a callback's attributes, these variables belong to the whole script, so only numbers and
 containers of them are saved. A string may be a secret, and a flag may ask this process to stop.
@@ -8,30 +8,32 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterable
+from typing import cast, NamedTuple, TypeAlias
 
 import numpy as np
-import tensorflow as tf
+from tensorflow.python.framework.ops import EagerTensor
 
 from tfdist.state.attribute_parts import checksum_of, restore_in_place
-from tfdist.state.callback_scopes import Scope
+from tfdist.state.callback_scopes import add_scope, Scope
 
 Changes: TypeAlias = dict[object, tuple[bool, object]]
 """For each changed entry of a scope, whether it was assigned anew, and its value."""
 Saved: TypeAlias = dict[tuple[str, int], Changes]
 """The changes of each scope, by its name and the number of earlier scopes with that name."""
 
-# What has more numbers when `fit` begins is data, and reading it would slow down each save.
+# More numbers are data. At each save, comparing them would be slow, and so would writing them one
+# by one. An array is written at once, so there it counts as one number.
 _MAX_NUMBERS = 65_536
 _MAX_DEPTH = 8
+_SEQUENCES = (list, tuple, collections.deque)
 
 
 class _Initial(NamedTuple):
-    """A value after `on_train_begin`; the checksum is None unless it is a few numbers."""
+    """A value after `on_train_begin`; the checksum is None unless its contents are compared."""
 
     value: object
-    checksum: int | None
+    checksum: int | None = None
 
 
 class Numbers:
@@ -39,38 +41,43 @@ class Numbers:
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
-        self._initial = {key: _initial(value) for key, value in scope.read().items()}
-        self._changed: set[object] = set()
+        self._changed: dict[object, bool] = {}  # whether each was assigned anew
+        self._initial: dict[object, _Initial] = {}
+        room: float = _MAX_NUMBERS
+        for key, value in scope.entries().items():
+            # A dictionary is a scope itself.
+            size = math.inf if isinstance(value, dict) else _count(value, room, in_arrays=True)
+            self._initial[key] = _Initial(value, checksum_of(value) if size <= room else None)
+            room -= size if size <= room else 0
 
     def changes(self) -> Changes:
         changes: Changes = {}
-        for key, value in self.scope.read().items():
-            initial = self._initial.get(key, _Initial(None, 0))
-            if not isinstance(key, str | int) or not self._has_changed(key, value, initial):
+        room: float = _MAX_NUMBERS
+        for key, value in self.scope.entries().items():
+            initial = self._initial.get(key, _Initial(None))
+            is_assigned = value is not initial.value
+            if is_assigned and not self.scope.is_assignable:
+                continue  # by other code, such as the input or a signal handler
+            is_changed = is_assigned or key in self._changed
+            if not is_changed and initial.checksum is None:
                 continue
-            if math.isfinite(_count(value, math.inf)):
-                self._changed.add(key)
-                changes[key] = (value is not initial.value, value)
+            size = _count(value, room, in_arrays=False)
+            if size <= room and (is_changed or checksum_of(value) != initial.checksum):
+                room -= size
+                self._changed[key] = is_assigned or self._changed.get(key, False)
+                changes[key] = (self._changed[key], value)
         return changes
 
-    def _has_changed(self, key: object, value: object, initial: _Initial) -> bool:
-        if key in self._changed:
-            return True
-        if initial.checksum is None:
-            return False
-        if value is initial.value and isinstance(value, dict):
-            return False  # it is a scope itself
-        return math.isfinite(_count(value, math.inf)) and checksum_of(value) != initial.checksum
-
     def restore(self, changes: Changes, *, keeps_values: bool) -> None:
-        self._changed.update(changes)
-        present = self.scope.read()
-        for key, (is_assigned, value) in {} if keeps_values else changes.items():
+        present = self.scope.entries()
+        for key, (is_assigned, value) in changes.items():
+            self._changed[key] = is_assigned
+            if keeps_values:
+                continue
             if is_assigned:
                 self.scope.write(key, value)
-            # None stands where only rank 0 has a list.
-            elif present.get(key) is not None and not restore_in_place(present[key], value):
-                self.scope.write(key, value)
+            else:  # this does nothing on a rank that has None in place of rank 0's list
+                _restore_within(present.get(key), value)
 
 
 def collect(scopes: Iterable[Numbers]) -> Saved:
@@ -85,43 +92,55 @@ def restore(scopes: Iterable[Numbers], saved: Saved, *, keeps_values: bool) -> N
         numbers.restore(saved.get(key, {}), keeps_values=keeps_values)
 
 
-def _by_key(scopes: Iterable[Numbers]) -> dict[tuple[str, int], Numbers]:
-    distinct: dict[tuple[int, str], Numbers] = {}  # callbacks may share a variable
-    for numbers in scopes:
-        distinct.setdefault(numbers.scope.identity, numbers)
+def _by_key(trackers: Iterable[Numbers]) -> dict[tuple[str, int], Numbers]:
+    scopes: dict[tuple[int, str], Scope] = {}  # callbacks may share a variable
+    of_scope = {}
+    for numbers in trackers:
+        add_scope(scopes, numbers.scope)
+        of_scope[id(numbers.scope)] = numbers
     counts = collections.Counter[str]()
     result = {}
-    for numbers in distinct.values():
-        result[numbers.scope.name, counts[numbers.scope.name]] = numbers
-        counts[numbers.scope.name] += 1
+    for scope in scopes.values():
+        result[scope.name, counts[scope.name]] = of_scope[id(scope)]
+        counts[scope.name] += 1
     return result
 
 
-def _initial(value: object) -> _Initial:
-    if _count(value, _MAX_NUMBERS) <= _MAX_NUMBERS:
-        return _Initial(value, checksum_of(value))
-    return _Initial(None, None)
+def _restore_within(present: object, saved: object) -> object:
+    """Loads `saved` into the containers of `present`, which the script may also refer to.
+
+    Returns `present` if that has worked, and otherwise `saved`.
+    """
+    if type(present) is type(saved) and type(saved) in (list, tuple):
+        old, new = cast(list[object], present), cast(list[object], saved)
+        if len(old) == len(new):
+            saved = type(new)(map(_restore_within, old, new))
+    return present if restore_in_place(present, saved) else saved
 
 
-def _count(value: object, limit: float, depth: int = 0) -> float:
-    """Returns how many numbers a value has; infinity if it has anything else, or too many."""
-    if value is None or type(value) in (int, float) or isinstance(value, np.number):
+def _count(value: object, limit: float, *, in_arrays: bool, depth: int = 0) -> float:
+    """Returns how many numbers a value has; infinity if it has anything else, or too many.
+
+    Without `in_arrays`, an array counts as one.
+    """
+    kind = type(value)
+    if value is None or kind in (int, float) or issubclass(kind, np.number):
         return 1
-    if type(value) is np.ndarray:
-        return value.size if value.dtype.kind in "iuf" else math.inf
-    if isinstance(value, tf.Tensor) and not tf.is_symbolic_tensor(value):
-        is_numeric = value.dtype.is_floating or value.dtype.is_integer
-        return math.prod(value.shape) if is_numeric else math.inf
-    if not isinstance(value, list | tuple | dict | collections.deque):
+    if kind in (np.ndarray, EagerTensor):
+        array = cast(np.ndarray, value)
+        if not array.dtype.name.startswith(("float", "int", "uint")):
+            return math.inf
+        return math.prod(array.shape) if in_arrays else 1
+    if kind is dict and all(type(key) in (str, int) for key in cast(dict[object, object], value)):
+        value = list(cast(dict[object, object], value).values())
+    elif kind not in _SEQUENCES:
         return math.inf
-    is_plain = type(value) in (list, tuple, dict, collections.deque)
-    if not is_plain or len(value) > limit or depth > _MAX_DEPTH:
-        return math.inf
-    if isinstance(value, Mapping) and not all(isinstance(key, str | int) for key in value):
+    items = cast(list[object], value)
+    if len(items) > limit or depth > _MAX_DEPTH:
         return math.inf
     total = 0.0
-    for item in list(value.values() if isinstance(value, Mapping) else value):
-        total += _count(item, limit - total, depth + 1)
-        if total > limit or math.isinf(total):
+    for item in list(items):
+        total += _count(item, limit - total, in_arrays=in_arrays, depth=depth + 1)
+        if total > limit:
             return math.inf
     return total

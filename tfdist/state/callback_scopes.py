@@ -1,7 +1,7 @@
 """Finds where a callback's functions can keep state, other than in the callback's attributes.
 
 These are closures, default and bound arguments, and the globals and attributes that the functions
-name. Only the script's own functions are followed.
+name. Only the script's own functions are followed, and none of its code is run.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ import contextlib
 import functools
 import inspect
 import types
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Mapping
 from typing import NamedTuple, TypeGuard
 
 from tfdist._compat.keras_version import keras
+from tfdist.state.function_names import Names, names_of
 from tfdist.state.outside.paths import is_script_code
 
 _MAX_KEYS = 1024  # a larger dictionary is data, such as a vocabulary
@@ -28,126 +30,148 @@ class Scope(NamedTuple):
         identity: What distinguishes it from all other scopes of this process.
         read: Returns its entries. A variable has one, or none while it is unassigned.
         write: Assigns to an entry.
+        is_assignable: Whether the callback may assign to it, and not only change it in place.
     """
 
     name: str
     identity: tuple[int, str]
     read: Callable[[], Mapping[object, object]]
     write: Callable[[object, object], None]
+    is_assignable: bool
+
+    def entries(self) -> dict[object, object]:
+        """Returns the entries that a restart can find, and that are safe to look at."""
+        return {
+            key: value
+            for key, value in self.read().items()
+            if type(key) in (str, int) and not is_proxy(value)
+        }
 
 
 def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     """Returns the scopes that a callback's methods reach, or the functions that it was given."""
     search = _Search()
-    for cls in type(callback).__mro__:
-        for method in vars(cls).values():
-            search.follow("", method, [])
-    for value in vars(callback).values():
-        if isinstance(value, types.FunctionType | types.MethodType | functools.partial):
-            search.follow("", value, [])
+    functions = (types.FunctionType, types.MethodType, functools.partial)
+    for owner in (*type(callback).__mro__, callback):
+        for value in vars(owner).values():
+            if type(value) in functions:
+                search.follow("", value, Names())
     return list(search.scopes.values())
+
+
+def add_scope(scopes: dict[tuple[int, str], Scope], scope: Scope) -> None:
+    """Adds a scope once, as assignable if any function assigns to it."""
+    if scope.is_assignable or scope.identity not in scopes:
+        scopes[scope.identity] = scope
+
+
+def is_proxy(value: object) -> bool:
+    """Returns whether `isinstance` would run a value's code, as it does for a lazy object."""
+    kind = type(value)
+    return kind in weakref.ProxyTypes or any("__class__" in vars(cls) for cls in kind.__mro__[:-1])
 
 
 class _Search:
     def __init__(self) -> None:
         self.scopes: dict[tuple[int, str], Scope] = {}
-        self._followed: set[tuple[int, str]] = set()
+        self._followed: set[tuple[int, object]] = set()
 
-    def follow(self, path: str, value: object, names: list[str]) -> None:
+    def follow(self, path: str, value: object, names: Names) -> None:
         """Adds the scopes within a value, which a function with these `names` can use."""
         if isinstance(value, types.FunctionType):
             self._follow_function(value)
         elif isinstance(value, types.MethodType) and _is_script_function(value.__func__):
             self._follow_function(value.__func__)
-            self.follow(value.__qualname__, value.__self__, _names_in(value.__func__.__code__))
+            self.follow(value.__qualname__, value.__self__, names_of(value.__func__.__code__))
         elif isinstance(value, functools.partial) and _is_script_function(value.func):
             self._follow_function(value.func)
-            self._add_arguments(
-                value, value.func, {**dict(enumerate(value.args)), **value.keywords}
-            )
+            positional = zip(value.func.__code__.co_varnames, value.args, strict=False)
+            self._add_arguments(value, value.func, {**dict(positional), **value.keywords})
         elif isinstance(value, dict):
-            if len(value) <= _MAX_KEYS and self._is_new(value, "[]"):
-                self._add(Scope(path, (id(value), "[]"), value.copy, value.__setitem__), [])
-        elif _has_variables(value):
-            for name in names:
-                if self._is_new(value, name):
-                    self._follow_attribute(path, value, name, names)
+            if self._is_new(value, names):
+                self._add(_dictionary(path, value), names)
+        elif _has_variables(value) and self._is_new(value, names):
+            for name in names.attributes:
+                self._follow_attribute(path, value, name, names)
 
-    def _follow_attribute(self, path: str, owner: object, name: str, names: list[str]) -> None:
+    def _follow_attribute(self, path: str, owner: object, name: str, names: Names) -> None:
         method = inspect.getattr_static(type(owner), name, None)
         if _is_script_function(method):
-            self.follow(path, types.MethodType(method, owner), [])
+            self.follow(path, types.MethodType(method, owner), Names())
         else:
-            self._add(_variable(path, vars(owner), name), names)
+            self._add(_variable(path, vars(owner), name, name in names.assigned_attributes), names)
 
     def _follow_function(self, function: types.FunctionType) -> None:
-        if not self._is_new(function, "()"):
+        if not self._is_new(function, None):
             return
-        self.follow("", vars(function).get("__wrapped__"), [])
+        self.follow("", vars(function).get("__wrapped__"), Names())
         if not _is_script_function(function):
             return
-        names = _names_in(function.__code__)
+        code = function.__code__
+        names = names_of(code)
         outer = function.__qualname__.rpartition(".<locals>.")[0]
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        for name, cell in cells:
-            self._add(_cell(f"{outer}.{name}", cell), names)
-        for name in names:
-            self._add(_variable(function.__module__, function.__globals__, name), names)
-        defaults = dict(enumerate(function.__defaults__ or ()))
-        self._add_arguments(function, function, {**defaults, **(function.__kwdefaults__ or {})})
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            self._add(_cell(f"{outer}.{name}", cell, name in names.assigned_variables), names)
+        for name in names.globals:
+            is_assignable = name in names.assigned_variables
+            self._add(
+                _variable(function.__module__, function.__globals__, name, is_assignable), names
+            )
+        parameters = reversed(code.co_varnames[: code.co_argcount])
+        defaults = zip(parameters, reversed(function.__defaults__ or ()), strict=False)
+        self._add_arguments(
+            function, function, {**dict(defaults), **(function.__kwdefaults__ or {})}
+        )
 
     def _add_arguments(
-        self, owner: object, function: types.FunctionType, arguments: dict[object, object]
+        self, owner: object, function: types.FunctionType, arguments: dict[str, object]
     ) -> None:
-        """Adds arguments, which can only be changed in place."""
-        name = f"{function.__qualname__}()"
-        scope = Scope(name, (id(owner), "()"), arguments.copy, arguments.__setitem__)
-        self._add(scope, _names_in(function.__code__))
+        for name in arguments:
+            scope = _variable(f"{function.__qualname__}()", arguments, name, is_assignable=False)
+            self._add(scope._replace(identity=(id(owner), name)), names_of(function.__code__))
 
-    def _add(self, scope: Scope, names: list[str]) -> None:
-        self.scopes.setdefault(scope.identity, scope)
-        for key, value in scope.read().items():
-            if isinstance(key, str | int):
-                self.follow(f"{scope.name}[{key!r}]" if key != "" else scope.name, value, names)
+    def _add(self, scope: Scope, names: Names) -> None:
+        add_scope(self.scopes, scope)
+        for key, value in scope.entries().items():
+            self.follow(scope.name if key == "" else f"{scope.name}[{key!r}]", value, names)
 
-    def _is_new(self, value: object, name: str) -> bool:
-        is_new = (id(value), name) not in self._followed
-        self._followed.add((id(value), name))
+    def _is_new(self, value: object, names: Names | None) -> bool:
+        is_new = (id(value), names) not in self._followed
+        self._followed.add((id(value), names))
         return is_new
 
 
-def _variable(path: str, variables: dict[str, object], name: str) -> Scope:
+def _dictionary(path: str, entries: dict[object, object]) -> Scope:
+    def read() -> dict[object, object]:
+        return dict(dict.items(entries)) if dict.__len__(entries) <= _MAX_KEYS else {}
+
+    return Scope(f"{path}[]", (id(entries), "[]"), read, entries.__setitem__, is_assignable=True)
+
+
+def _variable(path: str, variables: dict[str, object], name: str, is_assignable: bool) -> Scope:
     return Scope(
         f"{path}.{name}",
         (id(variables), name),
         lambda: {"": variables[name]} if name in variables else {},
         lambda _, value: variables.__setitem__(name, value),
+        is_assignable,
     )
 
 
-def _cell(name: str, cell: types.CellType) -> Scope:
+def _cell(name: str, cell: types.CellType, is_assignable: bool) -> Scope:
     def read() -> dict[object, object]:
         with contextlib.suppress(ValueError):  # it is not assigned yet
             return {"": cell.cell_contents}
         return {}
 
-    return Scope(name, (id(cell), ""), read, lambda _, value: setattr(cell, "cell_contents", value))
+    def write(_: object, value: object) -> None:
+        cell.cell_contents = value
 
-
-def _names_in(code: types.CodeType) -> list[str]:
-    """Returns the names of all globals and attributes that a function or those in it can use."""
-
-    def names(code: types.CodeType) -> Iterator[str]:
-        yield from code.co_names
-        for constant in code.co_consts:
-            if isinstance(constant, types.CodeType):
-                yield from names(constant)
-
-    return [name for name in dict.fromkeys(names(code)) if not name.startswith("__")]
+    return Scope(name, (id(cell), ""), read, write, is_assignable)
 
 
 def _is_script_function(value: object) -> TypeGuard[types.FunctionType]:
-    if not isinstance(value, types.FunctionType):
+    if type(value) is not types.FunctionType:
         return False
     return is_script_code(value.__globals__.get("__name__", ""))
 
@@ -160,4 +184,4 @@ def _has_variables(value: object) -> bool:
         return False
     if isinstance(value, types.SimpleNamespace | argparse.Namespace):
         return True
-    return is_script_code(type(value).__module__) and hasattr(value, "__dict__")
+    return is_script_code(type(value).__module__) and type(value).__dictoffset__ != 0
