@@ -55,10 +55,13 @@ STALLS = {
     "input": (
         """
 def batches():
-    yield from [(x, x[:, :1])] * 6
+    yield from [(x + rank, x[:, :1])] * 6
     time.sleep(600 * rank)
     yield x, x[:, :1]
-create().fit(batches(), shuffle=False, verbose=0)
+# Rank 0 alone would read a plain generator.
+specs = tf.TensorSpec([None, 3]), tf.TensorSpec([None, 1])
+own = lambda context: tf.data.Dataset.from_generator(batches, output_signature=specs)
+create().fit(strategy.distribute_datasets_from_function(own), shuffle=False, verbose=0)
 """,
         "is in batches",
     ),
