@@ -317,7 +317,11 @@ class ProcessGroup:
         return bool(self.device) or self._executor.has_spare_cores
 
     def forget_evenness(self) -> None:
-        """Clears the `EVEN` bit of the batch that was read last, so its step awaits the barrier."""
+        """Clears the `EVEN` bit in the fingerprint of the batch that was read last.
+
+        With that bit, a step knows the global batch size and computes while its barrier runs.
+        Without the bit, the step waits until the barrier has returned the size.
+        """
         if self._computes_during_barriers:
             with tf.device("CPU:0"):
                 fingerprint = self._fingerprint.read_value()

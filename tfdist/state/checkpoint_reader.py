@@ -128,7 +128,10 @@ class _ReadPlan:
         return blocks
 
     def readers(self, name: str, spans: Sequence[range]) -> dict[Block, int]:
-        """Returns the blocks of an array that overlap ascending spans, each with its reader."""
+        """Maps each block of an array that overlaps `spans` to the rank that reads the block.
+
+        `spans` are ranges of indices into the flattened array. They must be in ascending order.
+        """
         readers: dict[Block, int] = {}
         for start, stop, writer in self._about["arrays"][name]["shards"]:
             if spans and start < spans[-1].stop and stop > spans[0].start:

@@ -110,7 +110,13 @@ class Recoverable:
         """Moves state to the ranks that stay, between two steps."""
 
     def repair(self) -> None:
-        """Makes equal again what has diverged in local steps, while ranks were cut off."""
+        """Makes this state equal on all ranks again, after ranks were cut off from their subgroup.
+
+        Under a sync policy, ranks may all-reduce within a subgroup, such as the ranks of one host.
+        If an elastic job's ranks change, that subgroup is disconnected. Its remaining ranks are
+        then cut off: each takes its steps alone, so their state diverges. Recovery calls this hook
+        before it reconnects the subgroups. The override chooses the common value, such as rank 0's.
+        """
 
     def join(self, model: keras.Model) -> None:
         """Creates, on a worker that is about to join, the variables that it will receive."""
@@ -135,12 +141,14 @@ class Recoverable:
 
 
 class StateStore:
-    """The variables created in a strategy's scope, and the features with state of their own.
+    """Tracks the variables created in a strategy's scope, and the state of tfdist's features.
 
-    - `state_dict` and `load_state_dict` serve checkpoints: this rank's shards, by their placement,
-      for any number of ranks.
-    - `snapshot` and `restore` serve retries and rollbacks: this rank's values, without a copy.
-    - `send` and `receive` serve ranks that join or catch up: the replicated variables.
+    - `state_dict` returns this rank's part of a checkpoint. A variable's `Placement` says which of
+      its values a rank holds. `load_state_dict` loads a checkpoint on any number of ranks.
+    - `snapshot` keeps this rank's values in memory, and `restore` writes them back for a retry or
+      a rollback. A value is copied only if its variable is written while the snapshot exists.
+    - `send` and `receive` broadcast the variables that should be equal on all ranks. They serve a
+      rank that joins the job, or that has fallen behind the others.
 
     Attributes:
         num_restores: How many snapshots were restored.

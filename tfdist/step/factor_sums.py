@@ -14,7 +14,16 @@ LayerCalls: TypeAlias = dict[int, list[tuple[tf.Tensor, tf.Tensor]]]
 
 
 class FactorSums(NamedTuple):
-    """What K-FAC gets for one update of some stages."""
+    """The sums from which K-FAC computes its factors, for one optimizer update in a pipeline.
+
+    An update covers all stages that this rank runs. In an asynchronous schedule, each stage has an
+    update of its own instead.
+
+    Attributes:
+        sums: For each layer of those stages, the terms from `Factors.sums`, added up over the
+            micro-batches.
+        samples: The number of samples in those micro-batches.
+    """
 
     sums: Mapping[int, Sequence[tf.Tensor]]
     samples: tf.Tensor

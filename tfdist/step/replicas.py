@@ -56,14 +56,20 @@ def current_step() -> Step:
 def in_stage() -> bool:
     """Returns whether this is a layer of a pipeline among several replicas.
 
-    The pipeline itself weights its losses by their share.
+    Such a layer's losses are not scaled by the replica's share of the batch, because the pipeline
+    or Keras's step scales them later.
     """
     step = step_context().step if in_replica() else None
     return step is not None and step.is_in_stage
 
 
 def as_stage() -> contextlib.AbstractContextManager[None]:
-    """Makes `in_stage` true for a pipeline's layers in Keras's step, which weights their losses."""
+    """Returns the context for calling a pipeline's layers, in which `in_stage` is true.
+
+    A loss that a layer computes in this context is not scaled by the replica's share of the batch,
+    because Keras's built-in step scales it later. In any other step, or if there is only one
+    replica, the context does nothing.
+    """
     step = step_context().step if in_replica() else None
     if step is None or not step.is_keras_step or has_custom_step(step.model):
         return contextlib.nullcontext()

@@ -274,7 +274,11 @@ class StepRunner:
         )
 
     def expected_facts(self, call: Call) -> Facts:
-        """Returns the facts that the steps of a Keras method will have among several replicas."""
+        """Returns the `Facts` for the steps of a Keras method, before any of them is traced.
+
+        `decide` chooses from these facts how a step runs. They assume that the job has several
+        replicas, even if it has only one.
+        """
         return facts_of(
             call,
             self.options,

@@ -32,7 +32,10 @@ class Stopwatch:
 
     @property
     def phase(self) -> Part:
-        """The part that time counts toward while nothing interrupts it."""
+        """The current phase, which is a `Part` such as a step.
+
+        Elapsed time is added to this phase, except between `enter` and `leave`.
+        """
         return self._stack[0]
 
     def switch(self, phase: Part, *, ended_as: Part | None = None) -> None:

@@ -116,9 +116,15 @@ def numbered_checksum(checksum: int, number: int) -> int:
 def accumulate(
     before: tf.Tensor, of_batch: tf.Tensor, shards: tuple[object, ...], check: str
 ) -> tuple[tf.Tensor, object]:
-    """Adds a batch to the running fingerprint, as a step of `scan`.
+    """Adds a batch's fingerprint to that of the batches `before` it, within `Dataset.scan`.
 
-    Returns the fingerprint of all that was read so far, and an element of "fingerprinted shards".
+    Returns the new state of the scan, and its output element. The state is the fingerprint of all
+    batches so far. The element is a pair of the fingerprint that ranks compare, and `shards`,
+    which normally has the shard of each local replica. `batch_source.Elements` calls this pair
+    "fingerprinted shards".
+
+    `check` is the value of `check_input`. The fingerprint in the element is 0 if `check` is "off",
+    or if `check` is "first" and this is not the first batch.
     """
     number = tf.bitwise.bitwise_and(before, _NUMBER) + 1
     running = numbered(joined([before, _without_norm(of_batch)]), number)

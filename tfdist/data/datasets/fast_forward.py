@@ -144,9 +144,11 @@ def replay_pass(
     *,
     reads: bool,
 ) -> None:
-    """Advances a dataset's shuffles as a pass of up to `limit` elements would.
+    """Leaves a dataset's shuffles in the state that one pass over the dataset would leave.
 
-    Without `reads`, it only creates iterators; see `must_read`.
+    If `reads` is true, it reads and discards `limit` elements, or all if `limit` is None. If
+    `reads` is false, it only creates the iterators of the pass: one over the dataset, and one for
+    each shuffle whose input is shuffled too. `must_read` tells whether reading is necessary.
     """
     with tf.device("CPU:0"), distributed_passes():
         if not reads:

@@ -42,7 +42,10 @@ The keys are "torch" for PyTorch's default generator, "global" for those of Pyth
 
 
 class PassState(TypedDict):
-    """One pass over a loader. The field names are checkpoint keys."""
+    """The progress of one pass over a loader.
+
+    Checkpoints store the fields under these names, so renaming a field breaks older checkpoints.
+    """
 
     initial: GeneratorStates
     sampler_epoch: int | None

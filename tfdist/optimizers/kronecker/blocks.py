@@ -49,9 +49,11 @@ class Block:
         self.shapes = [groups, size, size], [groups, outputs // groups, outputs // groups]
 
     def rows(self, inputs: tf.Tensor) -> tf.Tensor:
-        """Returns the input matrix, (groups, locations, n), without the 1 for the bias.
+        """Returns a matrix of inputs for each group, with shape (groups, samples * locations, n).
 
-        Each row is the input `a` at one location of one sample, and has n elements.
+        Each row is the input `a` at one location of one sample, and has n elements. If the layer
+        has a bias, A treats it as the weight of one more input that is always 1. The rows do not
+        include that input.
         """
         return tf.reshape(inputs, [1, -1, inputs.shape[-1]])
 

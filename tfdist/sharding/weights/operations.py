@@ -88,9 +88,11 @@ def is_pass(op: tf.Operation) -> bool:
 
 
 def in_program_order(graph: tf.Graph) -> list[tf.Operation]:
-    """Returns a function's operations in the order of tracing, but with gradients reduced early.
+    """Returns a function's operations in the order of tracing, except for gradient markers.
 
-    Each operation of `mark_gradient` is moved up to the point where its gradient is computed.
+    A gradient marker is an operation that `mark_gradient` has created. Each marker is moved up to
+    the point where its gradient is computed, so that the reduce-scatter that will replace the
+    marker can start early.
     """
     ready: dict[tf.Operation, int] = {}
     for op in needed_operations(graph):

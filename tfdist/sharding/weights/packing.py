@@ -52,10 +52,13 @@ def reduce_scatter_packed(
     tensors: Sequence[tf.Tensor],
     number: int,
 ) -> list[tf.Tensor]:
-    """Returns this rank's shard of each sum.
+    """Sums each tensor over the ranks in one message, and returns this rank's shard of each sum.
 
-    The tensors must have the same dtype, and none may be compressed. `number` is what
-    `ShardCollectives.add_gradient` has returned for any one of the tensors.
+    The tensors must have the same dtype, and gradient compression must not apply to any of them.
+
+    `number` is the index by which `ShardCollectives.reduce_scatter` looks up a gradient's
+    compression state. None of these tensors has such state, so pass the number that
+    `ShardCollectives.add_gradient` has returned for any one of them.
     """
     size = collectives.size
     layouts = [RowLayout.of(tuple(tensor.shape), size) for tensor in tensors]

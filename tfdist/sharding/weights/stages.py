@@ -29,7 +29,7 @@ _Result = TypeVar("_Result")
 
 
 class StageWeightSharding(WeightSharding, StageWeights):
-    """Shards the weights and optimizer state of each stage over its replicas.
+    """Shards the weights and optimizer state of each stage over the ranks that run that stage.
 
     A rank holds an empty shard of each variable of another stage. In `evaluate` and `predict` every
     rank runs all layers, so in those calls the weights are sharded over all ranks. Each traced step
@@ -37,9 +37,11 @@ class StageWeightSharding(WeightSharding, StageWeights):
 
     Args:
         runner: The step runner of the strategy.
-        store: A store whose shards may move.
-        stages: The number of ranks of each pipeline.
-        fusion_bytes: The size of a block of gathered weights.
+        store: The store of the shards. It must have no `groups`, so that it can move shards between
+            ranks when the arrangement changes.
+        stages: The number of ranks in each pipeline. Here, all layers that one of these ranks runs
+            count as one stage.
+        fusion_bytes: How many bytes of weights are gathered together.
     """
 
     def __init__(

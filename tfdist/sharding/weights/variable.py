@@ -497,7 +497,7 @@ def _materialize_in_each_call(sharded: ShardedPlacement) -> None:
 
 
 def _only_reads(graph: tf.Graph, handle: tf.Tensor) -> bool:
-    """Returns whether a function has captured a variable, and cannot change it."""
+    """Returns whether a function's graph has captured the variable `handle` and only reads it."""
     for external, internal in graph.captures:
         if external is handle:
             return not any(

@@ -62,7 +62,12 @@ class ReplicaCountReads:
         self._reads: list[_Read] = []
 
     def read(self, replicas: int) -> int:
-        """Records a read outside of a step, and returns a number that behaves as any `int`."""
+        """Records that the script has read `num_replicas_in_sync` outside of a step.
+
+        Returns `replicas` as a subclass of `int` that records whether the script uses it. Inside a
+        step that describes the global batch, the number raises an error if the script multiplies or
+        divides by it, or converts it to a tensor.
+        """
         _patch_constants()
         self._replicas = replicas
         unused = [read for read in self._reads if not read.is_used]

@@ -63,9 +63,13 @@ class Inbox:
         threading.Thread(target=self._work, daemon=True, name="tfdist-inbox").start()
 
     def expect(self, epoch: int, count: int) -> None:
-        """Tells the thread to receive `count` more messages of an epoch.
+        """Tells the inbox's thread to receive `count` more messages that were sent with `epoch`.
 
-        The thread receives only expected messages, so a rank that expects none can exit.
+        `epoch` is a counter that both ranks increase when a training epoch begins. The thread
+        discards messages with a lower number, which an interrupted epoch has left behind.
+
+        The thread starts a receive only for an expected message. So once all of those have arrived,
+        no receive is pending in the transport, and the rank can exit.
         """
         for _ in range(count):
             self._expected.put(epoch)
