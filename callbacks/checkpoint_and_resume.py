@@ -285,7 +285,7 @@ class CheckpointAndResume(ControlCallback):
         except StorageError as error:
             # A script may resume from a read-only directory, and leave `fit` before any save.
             if runner.group.rank == 0:
-                _log.warning("`fit` will fail when it first saves. %s", error)
+                _log.warning("`fit` will fail, since it cannot save. %s", error)
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch
