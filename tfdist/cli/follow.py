@@ -247,7 +247,8 @@ def _close_to_other_hosts(mpirun: subprocess.Popen[bytes]) -> None:
             _write(
                 sys.stderr,
                 "WARNING: mpirun listens on all interfaces, and this system does not let tfdist "
-                f"restrict it ({error.strerror}). Omit --launcher to listen on loopback only.\n",
+                f"restrict it ({error.strerror}). With --launcher tensorflow, the job listens on "
+                "loopback only.\n",
             )
 
 

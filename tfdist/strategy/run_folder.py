@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import pathlib
 import re
@@ -12,6 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import cast
 
+from tfdist.cluster.notice import notice
 from tfdist.cluster.world import World
 from tfdist.errors import ArgumentTypeError, CheckpointError
 from tfdist.integration.tensorflow_settings import adopt_seeds
@@ -21,6 +23,7 @@ from tfdist.state.random_states import is_python_unseeded
 from tfdist.state.storage import Folder, Storage, storage_at, StorageError
 from tfdist.strategy.object_collectives import ObjectCollectives
 
+_log = logging.getLogger(__name__)
 _FILE = "run.json"
 _MAX_BYTES = 2**20
 
@@ -48,6 +51,8 @@ def open_run_folder(
         adopt_seeds(
             seeds, is_unseeded=is_python_unseeded(), has_peers=world.has_peers, is_restart=True
         )
+        if world.rank == 0:
+            notice(_log, "Repeating the random numbers of %s; delete it for a new run.", folder)
     return folder
 
 
