@@ -106,10 +106,10 @@ def test_a_varying_number_of_slices_is_not_compiled():
     options = tf.data.Options()
     options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
     data = batches().take(1)
-    tfdist.distribute()
+    own = batches().skip(tfdist.distribute().rank).take(1).with_options(options)
     for model, optimizer, dataset in (
         (built_in(), "sgd", data),
-        (built_in(), clipped_sgd(), data.with_options(options)),
+        (built_in(), clipped_sgd(), own),
         (build(("deduplicated",)), clipped_sgd(), data),
     ):
         with recording() as traces:

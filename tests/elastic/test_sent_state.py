@@ -18,7 +18,7 @@ import tensorflow as tf
 import tfdist
 from tests.support.harness import Layout, on_ranks
 from tfdist.callbacks import CheckpointAndResume, RankZeroOnly
-from tfdist.cluster.launch import STATE_REFUSED
+from tfdist.cluster.launch import JOINING, STATE_REFUSED
 from tfdist.comm.serialization import dumps, loads
 from tfdist.comm.tensor_codecs import TENSOR_CODECS
 from tfdist.optimizers import DGC
@@ -144,6 +144,10 @@ def test_a_worker_joins_without_the_attributes_of_a_callback_on_rank_zero():
 @on_ranks(Layout(1, 1, "tensorflow", most=2))
 def test_a_worker_adopts_the_rule_that_dgc_has_from_a_checkpoint():
     strategy = tfdist.distribute()
+    # A worker that joined the first `fit` as it ends would be left out.
+    while JOINING in os.environ and not pathlib.Path("first fit has ended").exists():
+        time.sleep(0.05)
     fit_until(lambda: True, CheckpointAndResume("run"), optimizer=DGC(flush_momentum=False))
+    pathlib.Path("first fit has ended").touch()
     model = fit_until(lambda: strategy.size == 2, CheckpointAndResume("run"), optimizer=DGC())
     assert model.optimizer.flush_momentum is False

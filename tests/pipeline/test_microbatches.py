@@ -145,7 +145,7 @@ def test_an_empty_microbatch_changes_no_statistics_or_losses():
     data = [tf.data.Dataset.from_tensor_slices(some_data(1)).batch(2).with_options(options)]
     plain = fit_plain("one sample", lambda: compiled(build(0.5**2)), some_data(1))
     expected = plain.history["loss"]
-    strategy = tfdist.HierarchicalStrategy(pipelined=2, sync_batch_norm=False)
+    strategy = tfdist.HierarchicalStrategy(pipelined=2, sync_batch_norm=False, check_input="off")
     for schedule, count in (("gpipe", 1), ("stash", 3)):
         with strategy.scope():
             model = compiled(
