@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import warnings
 
 import keras
 import numpy as np
@@ -31,6 +32,8 @@ def main(methods):
         if method == "subprocess":
             subprocess.run([sys.executable, __file__], check=True)
         elif method == "os.fork":
+            # Since 3.12, Python warns a script that forks a process with threads, as TensorFlow's.
+            warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning)
             if not (child := os.fork()):
                 sys.exit()
             assert os.waitpid(child, 0)[1] == 0
