@@ -185,20 +185,23 @@ def test_keras_cannot_exclude_variables_from_the_decay_of_lars():
 
 @pytest.mark.slow
 def test_a_checkpoint_of_another_rule_is_refused(tmp_path):
-    def fit(**rule):
+    def fit(epochs, **rule):
         model = mlp()
         model.compile(make(**rule), "mse", run_eagerly=True)
         model.fit(
             *some_data(8),
+            epochs=epochs,
             shuffle=False,
             verbose=0,
             callbacks=[callbacks.CheckpointAndResume(tmp_path)],
         )
 
-    fit(flush_momentum=True)
+    fit(1, flush_momentum=True)
     for rule in ({}, WITH_LARS):
+        with pytest.raises(CheckpointError, match="finished run with other settings"):
+            fit(1, **rule)
         with refused(CheckpointError, saved_shape=()):
-            fit(**rule)
+            fit(2, **rule)
 
 
 @pytest.mark.parametrize("shape", [(3, 5), (256, 128), (500, 300)])

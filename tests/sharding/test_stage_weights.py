@@ -131,7 +131,7 @@ def test_xla_loss_scaling_clipping_and_tied_weights():
         "data": (tokens, TARGETS[:16]),
         "balance": (4, 3),
     }
-    with sharding(pipelined=2).scope():
+    with sharding(pipelined=2, loss_reduction="mean").scope():
         actual = train("gpipe", jit_compile=True, **arguments)
 
     def look_up(layer, indices):
