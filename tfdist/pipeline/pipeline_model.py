@@ -500,8 +500,9 @@ class PipelineModel(keras.Model):
                 pipelines = 1  # the batch is this pipeline's alone
         if pipelines * microbatches > 1:
             check_batch_norm(self.model, size // (pipelines * microbatches))
-        if not runner.group.global_world.is_elastic:
-            self.tfdist_check_mixing(lambda: self._shard_to_examine(batch))
+        runner.group.run_setup(
+            lambda: self.tfdist_check_mixing(lambda: self._shard_to_examine(batch)), None
+        )
 
     def _create_runner(self, batch: Batch) -> None:
         # Keras reads them before the first minibatch reaches the last stage.

@@ -109,8 +109,10 @@ def calling_directly(wrap: Callable[..., StepFunction]) -> Callable[..., StepFun
             return wrap(self, step)
         runner = runner_of(self.distribute_strategy)
         if not hasattr(step, "get_concrete_function"):
-            eager = wrap(self, step)
-            return _with_short_step(eager, lambda: eager, runner.batch_norm)
+            plain = wrap(self, step)
+            if not self.run_eagerly:  # `predict` traces it later
+                return plain
+            return _with_short_step(plain, lambda: plain, runner.batch_norm)
 
         def retraced() -> StepFunction:
             traced = tf.function(step.python_function, reduce_retracing=True)
