@@ -145,7 +145,9 @@ def check_hvd_script():
     hvd.init()
     pin_gpu(hvd)
     with mock.patch("tfdist.horovod.job.DEFAULT_FUSION_BYTES", LAYER_BYTES):
-        train(slow_gpu, slow_peer, optimizer=hvd.DistributedOptimizer(keras.optimizers.SGD()))
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD())
+        # The second step runs freely, since the ranks compare their weights once before it.
+        train(lambda: None, slow_gpu, slow_peer, optimizer=optimizer)
     assert [event.size // LAYER_BYTES for event in all_reduces()] == [1] * NUM_LAYERS
     assert sum(tracing.sizes(tracing.last_epoch()[-1], "d2h")) < 100
 
