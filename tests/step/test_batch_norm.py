@@ -167,7 +167,6 @@ def identical_shards(*last):
 
 @pytest.mark.slow
 @pytest.mark.versioned
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
 @on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
 def test_a_short_last_batch_uses_the_global_batch():
     def fit(last, *first, **compiled):
@@ -184,6 +183,49 @@ def test_a_short_last_batch_uses_the_global_batch():
     assert_as_one_process(strategy, "last of 1", lambda: fit(1, jit_compile=True))
     assert_as_one_process(strategy, "last of 3, eager", lambda: fit(3, run_eagerly=True))
     assert_as_one_process(strategy, "last of 5, custom", lambda: fit(5, L.Lambda(tf.tanh)))
+    assert_as_one_process(strategy, "last of 5, unrolled", lambda: fit(5, steps_per_execution=3))
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"), Layout(1, 2))
+def test_a_short_batch_uses_the_global_batch_wherever_it_comes():
+    x, y = identical_shards(*range(64, 69))
+
+    def samples():
+        return tf.data.Dataset.from_tensor_slices((x, y))
+
+    def fit(data, **arguments):
+        model = build()
+        model.fit(data, shuffle=False, verbose=0, **arguments)
+        return dict(enumerate(model.get_weights()))
+
+    def generate():
+        for start in (0, 128, 64):
+            yield x[start : start + 64], y[start : start + 64]
+
+    cases = {
+        "unknown length": lambda: fit(samples().filter(lambda *_: True).batch(64)),
+        "within an epoch": lambda: fit(samples().batch(64).repeat(), steps_per_epoch=4, epochs=2),
+        "generator": lambda: fit(generate(), steps_per_epoch=3),
+    }
+    strategy = tfdist.HierarchicalStrategy()
+    for name, case in cases.items():
+        assert_as_one_process(strategy, f"short batch, {name}", case)
+
+
+@pytest.mark.slow
+@pytest.mark.versioned
+@on_ranks(Layout(1, 2))
+def test_a_short_batch_uses_the_global_batch_after_the_batch_size_has_grown():
+    tfdist.distribute()
+    x = X.reshape(-1, 2)[:192]  # three batches of 64, but one of 190 leaves two samples
+    model = keras.Sequential([keras.Input((2,)), L.BatchNormalization(momentum=0.0)])
+    model.compile("sgd", "mse")
+    ramp = tfdist.callbacks.BatchSizeRamp({1: 190 / 64})
+    model.fit(x, x, 64, epochs=2, shuffle=False, verbose=0, callbacks=[ramp])
+    variance = model.layers[0].moving_variance.numpy()
+    np.testing.assert_allclose(variance, x[190:].var(0), rtol=1e-3)
 
 
 @pytest.mark.slow

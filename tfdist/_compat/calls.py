@@ -135,6 +135,13 @@ def passes_whole_batch(call: Call | None) -> bool:
     return call is not None and call.method.endswith("_on_batch") and bool(KERAS_3)
 
 
+def changes_batch_size(call: Call) -> bool:
+    """Returns whether a callback of a Keras method resizes its batches, as `BatchSizeRamp` does."""
+    listed = call.arguments.get("callbacks")
+    callbacks = tf.nest.flatten(getattr(listed, "callbacks", listed))
+    return any(getattr(callback, "needs_rampable", False) for callback in callbacks)
+
+
 def steps_per_execution(model: keras.Model) -> int:
     """Returns a model's `steps_per_execution` as an integer; call it in eager code.
 

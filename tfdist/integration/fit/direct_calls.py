@@ -84,7 +84,7 @@ def _signature(batch: object, tensors: list[tf.Tensor]) -> Hashable | None:
 def _with_short_step(
     step: StepFunction, create: Callable[[], StepFunction], batch_norm: BatchNormChoice
 ) -> StepFunction:
-    """Runs an epoch's short last batch by a second function, which `create` makes when needed.
+    """Runs short batches by a second function, which `create` makes when needed.
 
     One function would choose its trace by the shape of a shard, and so differently on each rank.
     """

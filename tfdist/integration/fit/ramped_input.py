@@ -8,7 +8,7 @@ from typing import cast
 import numpy as np
 import tensorflow as tf
 
-from tfdist._compat.calls import current_call, is_running, is_trained_on
+from tfdist._compat.calls import changes_batch_size, current_call, is_running, is_trained_on
 from tfdist._compat.keras_version import keras
 from tfdist.data.analysis.chain import kind_of, read_chain, sources
 from tfdist.data.analysis.dataset_info import DatasetInfo
@@ -40,11 +40,7 @@ def array_batch_size(arrays: object, requested: int | None, steps: int | None) -
 def with_rampable_input(arguments: dict[str, object]) -> dict[str, object]:
     """Replaces the input in an epoch iterator's arguments, if a callback resizes its batches."""
     call = current_call()
-    if call is None or not is_trained_on(call):
-        return arguments
-    listed = call.arguments.get("callbacks")
-    callbacks = tf.nest.flatten(getattr(listed, "callbacks", listed))
-    if not any(getattr(callback, "needs_rampable", False) for callback in callbacks):
+    if call is None or not is_trained_on(call) or not changes_batch_size(call):
         return arguments
     arrays = [arguments.get(name) for name in ("x", "y", "sample_weight")]
     steps = cast("int | None", arguments.get("steps_per_epoch"))

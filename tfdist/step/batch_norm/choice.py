@@ -21,7 +21,8 @@ from tfdist.data.batches import is_batched
 from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.errors import UnsupportedStepError
 from tfdist.step.batch_norm import mixing
-from tfdist.step.global_batch.batch_sizes import global_sizes, nominal_size
+from tfdist.step.batch_norm.short_batches import short_batches, ShortBatches
+from tfdist.step.global_batch.batch_sizes import array_length, global_sizes, nominal_size
 from tfdist.step.options import StepOptions
 
 MIN_SAMPLES = 32
@@ -44,6 +45,8 @@ class _CallInfo(Record):
     """Its batch size when it began; `BatchSizeRamp` may change it later."""
     may_keep_statistics = Field[bool](False)
     """Whether the rule lets its full batches use each replica's statistics, if they are alike."""
+    short_batches = Field[ShortBatches]()
+    """Which of its batches may be too small for that."""
 
 
 def batch_norm_layers(model: keras.Model) -> list[keras.layers.Layer]:
@@ -85,8 +88,8 @@ class BatchNormChoice:
     """Applies the rule to the steps of one strategy. All ranks come to the same answer.
 
     Attributes:
-        in_short_step: Whether the step that runs has an epoch's short last batch. It synchronizes
-            batch normalization, in the mode of the other steps.
+        in_short_step: Whether the step that runs has a short batch. It synchronizes batch
+            normalization, in the mode of the other steps.
     """
 
     def __init__(self, group: ProcessGroup, options: StepOptions) -> None:
@@ -119,11 +122,15 @@ class BatchNormChoice:
         if call.method == "fit" and _ModelInfo(call.model).needs_global_batch:
             return True
         size = global_size(call)
-        if size is not None:
-            return self._is_small(size)
-        # Otherwise `judge` decides, if it sees the first batch before the step is traced.
-        is_read_eagerly = KERAS_3 and steps_per_execution(call.model) == 1
-        return not (is_read_eagerly and self._may_watch(call))
+        if size is not None and size < self._min_batch_size:
+            return True
+        if not self._may_watch(call):
+            return size is None
+        # `judge` sees the first batch before the step is traced, and `is_short` sees the others.
+        if KERAS_3 and steps_per_execution(call.model) == 1:
+            return False
+        # This step reads its batches itself, so one trace must be right for all of them.
+        return size is None or self._short_batches(call) is not ShortBatches.NONE
 
     @property
     def synchronizes_data_parallel(self) -> bool:
@@ -133,8 +140,19 @@ class BatchNormChoice:
         """
         return self._options.sync_batch_norm is not False
 
-    def _is_small(self, batch_size: int) -> bool:
-        return batch_size < MIN_SAMPLES * self._group.global_world.num_replicas
+    @property
+    def _min_batch_size(self) -> int:
+        return MIN_SAMPLES * self._group.global_world.num_replicas
+
+    def _short_batches(self, call: Call) -> ShortBatches:
+        """Returns the batches that are to be synchronized if they are short."""
+        # Residuals are numbered by the all-reduces of a step, so a short one would get its own.
+        if self._group.compresses:
+            return ShortBatches.NONE
+        info = _CallInfo(call)
+        if not _CallInfo.short_batches.is_set(call):
+            info.short_batches = short_batches(call, self._min_batch_size)
+        return info.short_batches
 
     def record_trace(self, call: Call, *, synchronizes: bool) -> None:
         """Notes how a training step is traced."""
@@ -142,23 +160,23 @@ class BatchNormChoice:
             _ModelInfo(call.model).has_local_trace |= not synchronizes
 
     def is_short(self, batch: object) -> bool:
-        """Returns whether a batch ends an epoch, and is too small for each replica's statistics.
+        """Returns whether a batch is too small for each replica's statistics.
 
-        No rank can tell that from its own shards, whose sizes a larger batch may have too. So in
-        the last step of an epoch this is a collective: every rank must call it.
+        No rank can tell that from its own shards, whose sizes a larger batch may have too. So for
+        a batch that may be short, this is a collective: every rank must call it.
         """
         call = current_call()
         if call is None or call.epochs is None or not _CallInfo(call).may_keep_statistics:
             return False
-        if not tf.executing_eagerly() or not call.epochs.is_last_step():
+        short = self._short_batches(call)
+        if short is ShortBatches.NONE or not tf.executing_eagerly():
+            return False
+        if short is ShortBatches.LAST and not call.epochs.is_last_step():
             return False
         if _ModelInfo(call.model).needs_global_batch:  # as all its steps do
             return False
-        # Residuals are numbered by the all-reduces of a step, so this one would get its own.
-        if self._group.compresses:
-            return False
         sizes = global_sizes(batch, self._group)
-        return bool(sizes) and self._is_small(sizes[0])
+        return bool(sizes) and sizes[0] < self._min_batch_size
 
     @contextlib.contextmanager
     def short_step(self) -> Iterator[None]:
@@ -314,15 +332,10 @@ def global_size(call: Call) -> int | None:
     info = _CallInfo(call)
     if not _CallInfo.size.is_set(call):
         if call.method.endswith("_on_batch"):
-            info.size = _length(call.arguments.get("x"))
+            info.size = array_length(call.arguments.get("x"))
         else:
             info.size = None if has_per_rank_data(call) else nominal_size(call)
     return info.size
-
-
-def _length(batch: object) -> int | None:
-    shapes = (getattr(part, "shape", ()) for part in tf.nest.flatten(batch))
-    return next((shape[0] for shape in map(tf.TensorShape, shapes) if shape.rank), None)
 
 
 def _summary(shard: object) -> np.ndarray:

@@ -191,6 +191,12 @@ def takes_arrays(call: Call | None) -> bool:
     return all(hasattr(part, "shape") for part in tf.nest.flatten(call.arguments.get("x")))
 
 
+def array_length(arrays: object) -> int | None:
+    """Returns the number of samples in a structure of arrays, if their shapes show it."""
+    shapes = (getattr(part, "shape", ()) for part in tf.nest.flatten(arrays))
+    return next((shape[0] for shape in map(tf.TensorShape, shapes) if shape.rank), None)
+
+
 def nominal_size(call: Call | None) -> int | None:
     """Returns the global size of a full batch, if the arguments of a Keras method show it."""
     if call is None:
