@@ -1,4 +1,4 @@
-"""The numbers that a callback changes in closures and globals are saved, and nothing else is."""
+"""The numbers that a callback changes in closures and globals are saved, and secrets are not."""
 
 import argparse
 import collections
@@ -21,6 +21,8 @@ from tests.support.restarts import in_one_process
 from tests.support.training import mlp, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import JOINING
+from tfdist.errors import UnsupportedError
+from tfdist.state.callback_scopes import scopes_of
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.storage import storage_at
 from tfdist.step.runner import runner_of
@@ -65,14 +67,25 @@ def schedule(epoch, rate, calls=[0]):
 def note(notes, epoch, logs):
     notes[epoch] = len(notes)
 
-tracker, notes = Tracker(), {}
+class Decay:
+    def __init__(self):
+        self.calls = 0
+    def __call__(self, epoch, rate):
+        global has_decayed
+        self.calls += 1
+        has_decayed = has_decayed or epoch == 0
+        return rate / self.calls
+
+tracker, notes, decay, has_decayed = Tracker(), {}, Decay(), False
 (rising, ups), (falling, downs) = keeper(1), keeper(-1)
 callbacks = [
     Counting(), rising, falling, keras.callbacks.LearningRateScheduler(schedule),
     keras.callbacks.LambdaCallback(functools.partial(note, notes), tracker.update),
+    keras.callbacks.LearningRateScheduler(decay),
 ]
 def state():
-    return [steps, last, config.total, average, epochs, tracker.seen, ups, downs, notes]
+    numbers = [steps, last, config.total, average, epochs, tracker.seen, ups, downs, notes]
+    return [*numbers, decay.calls, has_decayed]
 """
 
 
@@ -140,13 +153,14 @@ def saved_bytes(folder, model):
 @pytest.mark.every_stack
 def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
     def start():
-        state = argparse.Namespace(token="", best=np.inf, stops=False, file=None, unused=0)
-        config = {"token": "secret" * 1000, "step": 0}
+        state = argparse.Namespace(best=np.inf, stops=False, unused=0)
+        config = {"token": "secret" * 1000, "step": 0, "stops": False}
         data = np.ones((2000, 1000), "float32")
 
         def look(epoch, logs):
-            state.token, state.best, state.stops = config["token"], epoch, True
-            state.file = io.StringIO()
+            state.best = epoch
+            config.update(copy=config["token"], stops=True, file=io.StringIO())
+            vars(state)["stops"] = state.stops or True
             config["step"] += 1
             data[0, 0] += 1
             vars(state)["unused"] = state.unused + 1  # as the input or a signal handler would
@@ -165,9 +179,38 @@ def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
     state, config, data, callback = start()
     config["token"] = "another"
     run(tmp_path, 2, callback)
-    assert vars(state) == {"token": "", "best": 1, "stops": False, "file": None, "unused": 0}
-    assert config == {"token": "another", "step": 2}
+    assert vars(state) == {"best": 1, "stops": False, "unused": 0}
+    assert config == {"token": "another", "step": 2, "stops": False}
     assert data[0, 0] == 1
+
+
+@pytest.mark.parametrize(
+    "value", ["secret", io.StringIO(), [0.0] * 70_000], ids=["str", "file", "list"]
+)
+def test_assigning_what_cannot_be_saved_is_refused_unless_it_may_start_afresh(tmp_path, value):
+    def create():
+        best = None
+
+        def keep(epoch, logs):
+            nonlocal best
+            best = value
+
+        return keras.callbacks.LambdaCallback(on_epoch_end=keep)
+
+    with pytest.raises(UnsupportedError, match=r"(?s)exclude=.*create\.best") as caught:
+        run(tmp_path, 2, create())
+    assert "secret" not in str(caught.value)
+    callback = create()
+    model, _ = run(tmp_path, 2, callback, settings={"exclude": [callback]})
+    assert saved_bytes(tmp_path, model) == 0
+
+
+def test_a_long_chain_of_objects_is_followed_to_its_end():
+    head = None
+    for _ in range(2000):
+        head = types.SimpleNamespace(next=head)
+    callback = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: head.next)
+    assert len(scopes_of(callback)) == 2001
 
 
 def test_restoring_keeps_what_variables_share(tmp_path):

@@ -32,14 +32,20 @@ from tfdist.state.attribute_parts import (
 )
 from tfdist.state.callback_scopes import scopes_of
 
-LeftOut: TypeAlias = tuple[str, str, str]
-"""The class of a callback, an attribute of it that cannot be saved, and that attribute's type."""
+LeftOut: TypeAlias = tuple[str, str, str, str]
+"""What cannot be saved: the callback's class, "attribute" or "variable", its name and its type."""
 
 _NUMBERS = "<closures and globals>"  # unlike the name of any class
-_ADVICE = (
-    "Keep its contents in lists or arrays, or define `get_state()`, which returns a dictionary of "
-    "plain values, and `set_state(state)`."
-)
+_ADVICE = {
+    "attribute": (
+        "Keep its contents in lists or arrays, or define `get_state()`, which returns a dictionary "
+        "of plain values, and `set_state(state)`."
+    ),
+    "variable": (
+        "Closures and globals may hold only numbers and booleans, so keep it in an attribute of a "
+        "callback class."
+    ),
+}
 
 
 @dataclasses.dataclass
@@ -81,8 +87,8 @@ def end(callbacks: Sequence[keras.callbacks.Callback]) -> None:
 
 
 def exclude(callbacks: Iterable[keras.callbacks.Callback]) -> None:
-    """Allows these callbacks to have attributes that cannot be saved, until `end` is called."""
-    for callback in filter(_is_tracked, callbacks):
+    """Allows these callbacks to have state that cannot be saved, until `end` is called."""
+    for callback in callbacks:
         _tracked(callback).may_start_afresh = True
 
 
@@ -94,12 +100,12 @@ def save(callbacks: Sequence[keras.callbacks.Callback]) -> bytes:
     """
     data, left_out = collect(callbacks)
     if left_out:
-        name, attribute, kind = left_out[0]
+        callback, place, name, kind = left_out[0]
         raise UnsupportedError(
-            f"The callback {name} has changed an attribute during `fit` that a checkpoint cannot "
-            f"hold. {_ADVICE} If the callback may start afresh, pass it in "
+            f"A checkpoint cannot hold this {place}, which the callback {callback} has changed "
+            f"during `fit`. {_ADVICE[place]} If the callback may start afresh, pass it in "
             "CheckpointAndResume(exclude=[...]).",
-            attribute=attribute,
+            **{place: name},
             type=kind,
         )
     return data
@@ -114,7 +120,10 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
         changes, others = _changes(callback, callbacks)
         states.append((name, changes))
         if not _tracked(callback).may_start_afresh:
-            left_out += [(name, _name(path), type(one).__name__) for path, one in others.items()]
+            left_out += [
+                (name, "attribute", _name(path), type(one).__name__) for path, one in others.items()
+            ]
+    left_out += [one for callback in callbacks for one in _unsavable_variables(callback)]
     entries = [*states, (_NUMBERS, callback_numbers.collect(_numbers_of(callbacks)))]
     has_changes = any(changes for _, changes in entries)
     return dumps(entries, TENSOR_CODECS) if has_changes else b"", left_out
@@ -123,17 +132,17 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
 def why_incomplete(
     callbacks: Sequence[keras.callbacks.Callback], left_out: Iterable[LeftOut]
 ) -> str:
-    """Returns a message on an attribute that a joining worker's callbacks cannot receive.
+    """Returns a message on state that a joining worker's callbacks cannot receive.
 
     Returns "" if no entry of `left_out` belongs to one of `callbacks`.
     """
     names = {type(callback).__name__ for callback in callbacks}
-    for name, attribute, kind in left_out:
-        if name in names:
+    for callback, place, name, kind in left_out:
+        if callback in names:
             return (
-                f"The callback {name} has changed its attribute `{attribute}` during `fit`, and "
-                f"that {kind} cannot be sent. {_ADVICE} If the callback may start afresh, return "
-                "an empty dictionary."
+                f"The callback {callback} has changed its {place} `{name}` during `fit`, and that "
+                f"{kind} cannot be sent. {_ADVICE[place]} If the callback may start afresh, have "
+                "its `get_state` return an empty dictionary."
             )
     return ""
 
@@ -167,6 +176,15 @@ def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_
             tracked.numbers = list(map(callback_numbers.Numbers, scopes_of(callback)))
         numbers += tracked.numbers
     return numbers
+
+
+def _unsavable_variables(callback: keras.callbacks.Callback) -> list[LeftOut]:
+    """Describes the closures and globals to which a callback has assigned what cannot be saved."""
+    return [
+        (type(callback).__name__, "variable", numbers.scope.name, kind)
+        for numbers in _numbers_of([callback])
+        if not _tracked(callback).may_start_afresh and (kind := numbers.unsavable_type())
+    ]
 
 
 def _is_tracked(callback: keras.callbacks.Callback) -> bool:

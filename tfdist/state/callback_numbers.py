@@ -1,7 +1,8 @@
 """Saves the numbers that callbacks change during `fit` in their closures and globals.
 
 Unlike a callback's attributes, these variables belong to the whole script, so only numbers and
-containers of them are saved. A string may be a secret, and a flag may ask this process to stop.
+containers of them are saved, and a flag only in a variable that the callback assigns itself. A
+string may be a secret, and any other flag may ask this process to stop.
 """
 
 from __future__ import annotations
@@ -61,12 +62,29 @@ class Numbers:
             is_changed = is_assigned or key in self._changed
             if not is_changed and initial.checksum is None:
                 continue
-            size = _count(value, room, in_arrays=False)
+            size = 1 if self._is_own_flag(value) else _count(value, room, in_arrays=False)
             if size <= room and (is_changed or checksum_of(value) != initial.checksum):
                 room -= size
                 self._changed[key] = is_assigned or self._changed.get(key, False)
                 changes[key] = (self._changed[key], value)
         return changes
+
+    def unsavable_type(self) -> str:
+        """Returns the type of a value that the callback has assigned and that cannot be saved.
+
+        The result is "" if there is none, and for a dictionary, which any code may have changed.
+        """
+        if not (self.scope.is_variable and self.scope.is_assignable):
+            return ""
+        value = self.scope.entries().get("")
+        if value is self._initial.get("", _Initial(None)).value or self._is_own_flag(value):
+            return ""
+        fits = _count(value, _MAX_NUMBERS, in_arrays=False) <= _MAX_NUMBERS
+        return "" if fits else type(value).__name__
+
+    def _is_own_flag(self, value: object) -> bool:
+        is_own = self.scope.is_variable and self.scope.is_assignable
+        return is_own and type(value) in (bool, np.bool_)
 
     def restore(self, changes: Changes, *, keeps_values: bool) -> None:
         present = self.scope.entries()

@@ -7,6 +7,7 @@ name. Only the script's own functions are followed, and none of its code is run.
 from __future__ import annotations
 
 import argparse
+import collections
 import contextlib
 import functools
 import inspect
@@ -16,10 +17,12 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, TypeGuard
 
 from tfdist._compat.keras_version import keras
+from tfdist.graph.user_code import is_library_module
 from tfdist.state.function_names import Names, names_of
 from tfdist.state.outside.paths import is_script_code
 
 _MAX_KEYS = 1024  # a larger dictionary is data, such as a vocabulary
+_DICTIONARY = "[]"
 
 
 class Scope(NamedTuple):
@@ -39,6 +42,11 @@ class Scope(NamedTuple):
     write: Callable[[object, object], None]
     is_assignable: bool
 
+    @property
+    def is_variable(self) -> bool:
+        """Whether this is a variable, whose only entry has the key ""."""
+        return self.identity[1] != _DICTIONARY
+
     def entries(self) -> dict[object, object]:
         """Returns the entries that a restart can find, and that are safe to look at."""
         return {
@@ -52,11 +60,13 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     """Returns the scopes that a callback's methods reach, or the functions that it was given."""
     search = _Search()
     functions = (types.FunctionType, types.MethodType, functools.partial)
+    # A callback of the script's has the objects in its attributes saved with those attributes.
+    follows_objects = is_library_module(type(callback).__module__)
     for owner in (*type(callback).__mro__, callback):
         for value in vars(owner).values():
-            if type(value) in functions:
+            if type(value) in functions or (follows_objects and _is_callable_object(value)):
                 search.follow("", value, Names())
-    return list(search.scopes.values())
+    return search.run()
 
 
 def add_scope(scopes: dict[tuple[int, str], Scope], scope: Scope) -> None:
@@ -73,11 +83,21 @@ def is_proxy(value: object) -> bool:
 
 class _Search:
     def __init__(self) -> None:
-        self.scopes: dict[tuple[int, str], Scope] = {}
+        self._scopes: dict[tuple[int, str], Scope] = {}
         self._followed: set[tuple[int, object]] = set()
+        # A queue, since a long chain of objects would exceed the recursion limit.
+        self._pending = collections.deque[tuple[str, object, Names]]()
 
     def follow(self, path: str, value: object, names: Names) -> None:
-        """Adds the scopes within a value, which a function with these `names` can use."""
+        """Has `run` add the scopes within a value, which a function with these `names` can use."""
+        self._pending.append((path, value, names))
+
+    def run(self) -> list[Scope]:
+        while self._pending:
+            self._visit(*self._pending.popleft())
+        return list(self._scopes.values())
+
+    def _visit(self, path: str, value: object, names: Names) -> None:
         if isinstance(value, types.FunctionType):
             self._follow_function(value)
         elif isinstance(value, types.MethodType) and _is_script_function(value.__func__):
@@ -91,7 +111,8 @@ class _Search:
             if self._is_new(value, names):
                 self._add(_dictionary(path, value), names)
         elif _has_variables(value) and self._is_new(value, names):
-            for name in names.attributes:
+            calls = ("__call__",) if _is_callable_object(value) else ()
+            for name in (*names.attributes, *calls):
                 self._follow_attribute(path, value, name, names)
 
     def _follow_attribute(self, path: str, owner: object, name: str, names: Names) -> None:
@@ -131,7 +152,7 @@ class _Search:
             self._add(scope._replace(identity=(id(owner), name)), names_of(function.__code__))
 
     def _add(self, scope: Scope, names: Names) -> None:
-        add_scope(self.scopes, scope)
+        add_scope(self._scopes, scope)
         for key, value in scope.entries().items():
             self.follow(scope.name if key == "" else f"{scope.name}[{key!r}]", value, names)
 
@@ -145,7 +166,8 @@ def _dictionary(path: str, entries: dict[object, object]) -> Scope:
     def read() -> dict[object, object]:
         return dict(dict.items(entries)) if dict.__len__(entries) <= _MAX_KEYS else {}
 
-    return Scope(f"{path}[]", (id(entries), "[]"), read, entries.__setitem__, is_assignable=True)
+    identity = id(entries), _DICTIONARY
+    return Scope(f"{path}[]", identity, read, entries.__setitem__, is_assignable=True)
 
 
 def _variable(path: str, variables: dict[str, object], name: str, is_assignable: bool) -> Scope:
@@ -174,6 +196,12 @@ def _is_script_function(value: object) -> TypeGuard[types.FunctionType]:
     if type(value) is not types.FunctionType:
         return False
     return is_script_code(value.__globals__.get("__name__", ""))
+
+
+def _is_callable_object(value: object) -> bool:
+    """Returns whether a value is a plain object of the script that is used as a function."""
+    method = inspect.getattr_static(type(value), "__call__", None)
+    return _is_script_function(method) and not is_proxy(value) and _has_variables(value)
 
 
 def _has_variables(value: object) -> bool:
