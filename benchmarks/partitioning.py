@@ -6,6 +6,7 @@
 mlp, transformer, convnet, resnet50, gpt2   the working tree against release 1.1.0
 simclr                                      a step for one process against a manual `all_gather`
 sync_batch_norm, global_randomness          a convnet with the option against one without
+short_batches                               batches that may be short against a fixed size
 
 Each side is a job that stays alive. In each round both build a new model and take its first step,
 and then take turns with the timed steps.
@@ -29,7 +30,7 @@ import quick
 RELEASE = "fb1bd22"
 MODELS = ("mlp", "transformer", "convnet", "resnet50", "gpt2")
 OPTIONS = ("sync_batch_norm", "global_randomness")
-CASES = (*MODELS, "simclr", *OPTIONS)
+CASES = (*MODELS, "simclr", *OPTIONS, "short_batches")
 REVISIONS = dict.fromkeys(MODELS, RELEASE)
 TURNS = 5
 MORE_TURNS = {"mlp": 25}  # to resolve one percent
@@ -123,6 +124,8 @@ def work(case, side):
         options[case] = side == "new"
     if case == "simclr" and side == "baseline":
         options["loss_reduction"] = "mean"
+    if case == "short_batches":
+        options = {}
     tfdist.distribute(**options)
 
     class Turns(keras.callbacks.Callback):
@@ -155,6 +158,14 @@ def work(case, side):
         turns = Turns()
         model, batch = partitioning_models.build(case, is_baseline=side == "baseline")
         data = tf.data.Dataset.from_tensors(batch).repeat(10**6)
+        if case == "short_batches":
+            # Neither the length nor, without `drop_remainder`, the size of each batch is known.
+            samples = tf.data.Dataset.from_tensor_slices(batch).filter(lambda *_: True)
+            data = (
+                samples.batch(len(batch[0]), drop_remainder=side == "baseline")
+                .cache()
+                .repeat(10**6)
+            )
         model.fit(data, shuffle=False, verbose=0, callbacks=[turns])
 
 

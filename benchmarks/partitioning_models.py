@@ -109,4 +109,5 @@ BUILDERS = {
     "gpt2": gpt2,
     "sync_batch_norm": regularized_convnet,
     "global_randomness": regularized_convnet,
+    "short_batches": regularized_convnet,
 }

@@ -65,6 +65,33 @@ def test_with_shard_input():
     check_level(shard_input=True)
 
 
+@on_ranks(Layout(2, 1, "tensorflow"), timeout_s=600)
+def test_batch_normalization_of_batches_that_are_counted():
+    tfdist.distribute()
+    x = np.random.default_rng(0).normal(size=(9 * 64 + 3, 2)).astype("float32")
+    data = tf.data.Dataset.from_tensor_slices((x, x)).filter(lambda *_: True).batch(64)
+    normalization = keras.layers.BatchNormalization(momentum=0.0)
+    model = keras.Sequential([keras.Input((2,)), normalization])
+    model.compile("sgd", "mse")
+    samples = []
+
+    def check(epoch, logs):
+        np.testing.assert_allclose(normalization.moving_variance, x[-3:].var(0), rtol=1e-4)
+        samples.append(count_resources([]))
+
+    with counting():
+        model.fit(
+            data.repeat(),
+            epochs=EPOCHS,
+            steps_per_epoch=STEPS,  # five passes
+            callbacks=[keras.callbacks.LambdaCallback(on_epoch_end=check)],
+            shuffle=False,
+            verbose=0,
+        )
+    assert int(model.optimizer.iterations.numpy()) == EPOCHS * STEPS
+    assert [str(growth) for growth in measure_growth(samples, STEPS) if not growth.is_level] == []
+
+
 def check_python_input(data, *callbacks):
     """Rank 0 alone draws after each epoch, as for a preview."""
     strategy = tfdist.distribute()

@@ -37,6 +37,7 @@ def partitioning(results: dict) -> Rows:
         "simclr": ("SimCLR", "A manual `all_gather`"),
         "sync_batch_norm": ("`sync_batch_norm`, four convolutional blocks", "Without the option"),
         "global_randomness": ("`global_randomness`, the same network", "Without the option"),
+        "short_batches": ("Counting each batch's samples, the same network", "`drop_remainder`"),
     }
     for case, labels in titles.items():
         ratios = results["ratios"][case]
