@@ -12,6 +12,7 @@ from tfdist.data.transformations import steps_of
 from tfdist.errors import UnsupportedError
 from tfdist.integration.fit.ramped_input import are_arrays
 from tfdist.plans.large_batch import Run
+from tfdist.step.global_batch.batch_sizes import trained_samples
 
 
 def size_of_run(call: Call, batch_size: int | None) -> Run:
@@ -47,9 +48,7 @@ def _steps_per_epoch(call: Call, batch_size: int) -> int:
     if isinstance(x, tf.data.Dataset):
         return steps_of(x) or int(x.cardinality())
     if are_arrays(x):
-        length = tf.nest.flatten(x)[0].shape[0]
-        trained = math.floor(length * (1 - (call.arguments.get("validation_split") or 0)))
-        return math.ceil(trained / batch_size)
+        return math.ceil((trained_samples(call) or 0) / batch_size)
     try:
         return len(x) if isinstance(x, Sized) else getattr(x, "num_batches", None) or 0
     except TypeError:  # a `DataLoader` of an iterable dataset

@@ -22,6 +22,7 @@ from tests.support.training import mlp, some_data
 from tfdist._compat.keras_version import KERAS_3
 from tfdist.cluster.launch import JOINING
 from tfdist.errors import UnsupportedError
+from tfdist.state import callback_attributes
 from tfdist.state.callback_scopes import scopes_of
 from tfdist.state.checkpoint_reader import newest
 from tfdist.state.storage import storage_at
@@ -40,9 +41,16 @@ def count():
     config.total += steps
     average[:] += steps
 
-class Counting(keras.callbacks.Callback):
-    def on_train_batch_end(self, batch, logs=None):
+class Counter:
+    def __call__(self):
         count()
+
+class Counting(keras.callbacks.Callback):
+    def __init__(self):
+        super().__init__()
+        self.counter = Counter()
+    def on_train_batch_end(self, batch, logs=None):
+        self.counter()
     def on_epoch_begin(self, epoch, logs=None):
         epochs.append(epoch)
 
@@ -153,14 +161,14 @@ def saved_bytes(folder, model):
 @pytest.mark.every_stack
 def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
     def start():
-        state = argparse.Namespace(best=np.inf, stops=False, unused=0)
+        state = argparse.Namespace(token="", best=np.inf, stops=False, unused=0)
         config = {"token": "secret" * 1000, "step": 0, "stops": False}
         data = np.ones((2000, 1000), "float32")
 
         def look(epoch, logs):
             state.best = epoch
             config.update(copy=config["token"], stops=True, file=io.StringIO())
-            vars(state)["stops"] = state.stops or True
+            state.stops, state.token = True, config["token"]
             config["step"] += 1
             data[0, 0] += 1
             vars(state)["unused"] = state.unused + 1  # as the input or a signal handler would
@@ -179,7 +187,7 @@ def test_secrets_flags_data_and_other_objects_are_not_saved(tmp_path):
     state, config, data, callback = start()
     config["token"] = "another"
     run(tmp_path, 2, callback)
-    assert vars(state) == {"best": 1, "stops": False, "unused": 0}
+    assert vars(state) == {"token": "", "best": 1, "stops": False, "unused": 0}
     assert config == {"token": "another", "step": 2, "stops": False}
     assert data[0, 0] == 1
 
@@ -203,6 +211,26 @@ def test_assigning_what_cannot_be_saved_is_refused_unless_it_may_start_afresh(tm
     callback = create()
     model, _ = run(tmp_path, 2, callback, settings={"exclude": [callback]})
     assert saved_bytes(tmp_path, model) == 0
+
+
+def test_a_joining_worker_is_refused_only_for_a_variable_that_it_has_too():
+    def create():
+        path = None
+
+        def keep(epoch, logs):
+            nonlocal path
+            path = f"{epoch}.keras"
+
+        return keras.callbacks.LambdaCallback(on_epoch_end=keep)
+
+    chief, same, other = create(), create(), keras.callbacks.LambdaCallback(lambda *_: None)
+    for callback in (chief, same, other):
+        callback.set_model(mlp())
+    callback_attributes.begin([chief])
+    chief.on_epoch_end(0, {})
+    _, left_out = callback_attributes.collect([chief])
+    assert "create.path" in callback_attributes.why_incomplete([same], left_out)
+    assert not callback_attributes.why_incomplete([other], left_out)
 
 
 def test_a_long_chain_of_objects_is_followed_to_its_end():

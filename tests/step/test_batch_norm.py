@@ -123,7 +123,7 @@ def test_single_batches_use_the_global_batch_also_after_a_mixed_one():
         return dict(enumerate(model.get_weights()))
 
     strategy = tfdist.HierarchicalStrategy()
-    assert_as_one_process(strategy, "single batches", single_batches)
+    assert_as_one_process(strategy, "single batches, normalized", single_batches)
     if KERAS_3:  # `fit` has traces of its own, and so stays as fast
         with strategy.scope():
             model = build()
@@ -214,18 +214,43 @@ def test_a_short_batch_uses_the_global_batch_wherever_it_comes():
         assert_as_one_process(strategy, f"short batch, {name}", case)
 
 
+ROWS = X.reshape(-1, 2)
+
+
+def assert_ends_with_variance_of(last_batch, *args, **kwargs):
+    model = keras.Sequential([keras.Input((2,)), L.BatchNormalization(momentum=0.0)])
+    model.compile("sgd", "mse")
+    model.fit(*args, shuffle=False, verbose=0, **kwargs)
+    variance = model.layers[0].moving_variance.numpy()
+    np.testing.assert_allclose(variance, last_batch.var(0), rtol=1e-3)
+
+
 @pytest.mark.slow
 @pytest.mark.versioned
 @on_ranks(Layout(1, 2))
 def test_a_short_batch_uses_the_global_batch_after_the_batch_size_has_grown():
     tfdist.distribute()
-    x = X.reshape(-1, 2)[:192]  # three batches of 64, but one of 190 leaves two samples
-    model = keras.Sequential([keras.Input((2,)), L.BatchNormalization(momentum=0.0)])
-    model.compile("sgd", "mse")
+    x = ROWS[:192]  # three batches of 64, but one of 190 leaves two samples
     ramp = tfdist.callbacks.BatchSizeRamp({1: 190 / 64})
-    model.fit(x, x, 64, epochs=2, shuffle=False, verbose=0, callbacks=[ramp])
-    variance = model.layers[0].moving_variance.numpy()
-    np.testing.assert_allclose(variance, x[190:].var(0), rtol=1e-3)
+    assert_ends_with_variance_of(x[190:], x, x, 64, epochs=2, callbacks=[ramp])
+
+
+@pytest.mark.versioned
+@on_ranks(Layout(2, 1, "mpi"))
+def test_the_rule_holds_for_datasets_that_the_script_has_distributed():
+    strategy = tfdist.distribute()
+
+    def batches(x, size):
+        return tf.data.Dataset.from_tensor_slices((x, x)).batch(size)
+
+    for size, last in ((64, ROWS[128:130]), (10, ROWS[120:130])):
+        data = strategy.experimental_distribute_dataset(batches(ROWS[:130], size))
+        assert_ends_with_variance_of(last, data, steps_per_epoch=-(-130 // size))
+
+    # In the last step the ranks have 65 samples, but rank 1 has only one of them.
+    own = (ROWS[:128], ROWS[128:193])[strategy.rank]
+    data = strategy.distribute_datasets_from_function(lambda context: batches(own, 64))
+    assert_ends_with_variance_of(ROWS[np.r_[64:128, 192]], data, steps_per_epoch=2)
 
 
 @pytest.mark.slow
@@ -312,7 +337,7 @@ def test_a_step_on_shards_does_not_run_the_trace_of_its_check():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not KERAS_3, reason="Keras 2 reads its batches within the traced step")
+@pytest.mark.versioned
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_tf_function_in_a_step_on_shards_is_refused_with_remedies():
     strategy = tfdist.HierarchicalStrategy(partition_steps=False)

@@ -58,6 +58,8 @@ def test_arrays():
     assert found(x, batch_size=10) is NONE
     assert found(x, batch_size=11) is LAST
     assert found(x, batch_size=10, validation_split=0.1) is LAST
+    assert found(x, batch_size=12, validation_split=0.1) is NONE
+    assert found(x, batch_size=12, validation_split=0.1, validation_data=(x,)) is LAST
     assert found(x, batch_size=11, steps_per_epoch=3) is ANY
     ramp = tfdist.callbacks.BatchSizeRamp({1: 33})
     assert found(x, batch_size=10, callbacks=[ramp]) is ANY

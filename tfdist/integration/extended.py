@@ -261,8 +261,7 @@ class HierarchicalExtended(mirrored_strategy.MirroredExtended):
         The copy includes what the runner does before and after the replicas. That must be part of
         the same function, since TensorFlow traces the function only once.
 
-        An epoch's short last batch has a copy of its own, whose traces synchronize batch
-        normalization.
+        Short batches have a copy of their own, whose traces synchronize batch normalization.
         """
         copies = self._traced_steps.setdefault(fn, {})
         is_short = self.runner.batch_norm.in_short_step

@@ -136,13 +136,15 @@ def why_incomplete(
 
     Returns "" if no entry of `left_out` belongs to one of `callbacks`.
     """
-    names = {type(callback).__name__ for callback in callbacks}
+    classes = {type(callback).__name__ for callback in callbacks}
+    variables = {numbers.scope.name for numbers in _numbers_of(callbacks)}
     for callback, place, name, kind in left_out:
-        if callback in names:
+        if name in variables if place == "variable" else callback in classes:
             return (
                 f"The callback {callback} has changed its {place} `{name}` during `fit`, and that "
                 f"{kind} cannot be sent. {_ADVICE[place]} If the callback may start afresh, have "
-                "its `get_state` return an empty dictionary."
+                "its `get_state` return an empty dictionary, or pass it in "
+                "CheckpointAndResume(exclude=[...])."
             )
     return ""
 

@@ -72,9 +72,9 @@ class Numbers:
     def unsavable_type(self) -> str:
         """Returns the type of a value that the callback has assigned and that cannot be saved.
 
-        The result is "" if there is none, and for a dictionary, which any code may have changed.
+        The result is "" if there is none, or if other code may have assigned it.
         """
-        if not (self.scope.is_variable and self.scope.is_assignable):
+        if not self.scope.is_own:
             return ""
         value = self.scope.entries().get("")
         if value is self._initial.get("", _Initial(None)).value or self._is_own_flag(value):
@@ -83,8 +83,7 @@ class Numbers:
         return "" if fits else type(value).__name__
 
     def _is_own_flag(self, value: object) -> bool:
-        is_own = self.scope.is_variable and self.scope.is_assignable
-        return is_own and type(value) in (bool, np.bool_)
+        return self.scope.is_own and type(value) in (bool, np.bool_)
 
     def restore(self, changes: Changes, *, keeps_values: bool) -> None:
         present = self.scope.entries()

@@ -17,12 +17,10 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple, TypeGuard
 
 from tfdist._compat.keras_version import keras
-from tfdist.graph.user_code import is_library_module
 from tfdist.state.function_names import Names, names_of
 from tfdist.state.outside.paths import is_script_code
 
 _MAX_KEYS = 1024  # a larger dictionary is data, such as a vocabulary
-_DICTIONARY = "[]"
 
 
 class Scope(NamedTuple):
@@ -34,6 +32,8 @@ class Scope(NamedTuple):
         read: Returns its entries. A variable has one, or none while it is unassigned.
         write: Assigns to an entry.
         is_assignable: Whether the callback may assign to it, and not only change it in place.
+        is_own: Whether it is a `global` or `nonlocal` variable that the callback assigns. That is
+            never certain of an attribute, since other objects may have one of the same name.
     """
 
     name: str
@@ -41,11 +41,7 @@ class Scope(NamedTuple):
     read: Callable[[], Mapping[object, object]]
     write: Callable[[object, object], None]
     is_assignable: bool
-
-    @property
-    def is_variable(self) -> bool:
-        """Whether this is a variable, whose only entry has the key ""."""
-        return self.identity[1] != _DICTIONARY
+    is_own: bool = False
 
     def entries(self) -> dict[object, object]:
         """Returns the entries that a restart can find, and that are safe to look at."""
@@ -60,11 +56,9 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     """Returns the scopes that a callback's methods reach, or the functions that it was given."""
     search = _Search()
     functions = (types.FunctionType, types.MethodType, functools.partial)
-    # A callback of the script's has the objects in its attributes saved with those attributes.
-    follows_objects = is_library_module(type(callback).__module__)
     for owner in (*type(callback).__mro__, callback):
         for value in vars(owner).values():
-            if type(value) in functions or (follows_objects and _is_callable_object(value)):
+            if type(value) in functions or _is_callable_object(value):
                 search.follow("", value, Names())
     return search.run()
 
@@ -135,9 +129,8 @@ class _Search:
             self._add(_cell(f"{outer}.{name}", cell, name in names.assigned_variables), names)
         for name in names.globals:
             is_assignable = name in names.assigned_variables
-            self._add(
-                _variable(function.__module__, function.__globals__, name, is_assignable), names
-            )
+            scope = _variable(function.__module__, function.__globals__, name, is_assignable)
+            self._add(scope._replace(is_own=is_assignable), names)
         parameters = reversed(code.co_varnames[: code.co_argcount])
         defaults = zip(parameters, reversed(function.__defaults__ or ()), strict=False)
         self._add_arguments(
@@ -166,8 +159,7 @@ def _dictionary(path: str, entries: dict[object, object]) -> Scope:
     def read() -> dict[object, object]:
         return dict(dict.items(entries)) if dict.__len__(entries) <= _MAX_KEYS else {}
 
-    identity = id(entries), _DICTIONARY
-    return Scope(f"{path}[]", identity, read, entries.__setitem__, is_assignable=True)
+    return Scope(f"{path}[]", (id(entries), "[]"), read, entries.__setitem__, is_assignable=True)
 
 
 def _variable(path: str, variables: dict[str, object], name: str, is_assignable: bool) -> Scope:
@@ -189,7 +181,7 @@ def _cell(name: str, cell: types.CellType, is_assignable: bool) -> Scope:
     def write(_: object, value: object) -> None:
         cell.cell_contents = value
 
-    return Scope(name, (id(cell), ""), read, write, is_assignable)
+    return Scope(name, (id(cell), ""), read, write, is_assignable, is_own=is_assignable)
 
 
 def _is_script_function(value: object) -> TypeGuard[types.FunctionType]:

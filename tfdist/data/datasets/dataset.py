@@ -50,6 +50,11 @@ class RankDataset(input_lib.DistributedDataset):
         self._num_skipped = 0
 
     @property
+    def common_dataset(self) -> tf.data.Dataset | None:
+        """The dataset that all ranks have in common, if there is one."""
+        return self._source.common_dataset
+
+    @property
     def has_own_length(self) -> bool:
         """Whether the number of steps may differ from the length of the user's dataset."""
         return self.is_per_rank

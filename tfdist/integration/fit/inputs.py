@@ -20,6 +20,7 @@ from tfdist.cluster.world import World
 from tfdist.comm.process_group import group_of, is_ours, ProcessGroup
 from tfdist.data.analysis.dataset_info import DatasetInfo
 from tfdist.data.causes import Unsplit
+from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.python.grain_batches import GrainBatches, read_grain
 from tfdist.data.python.partial_reads import FINGERPRINT_KEY, PLACE_KEY, ShardReader, SHARDS_KEY
 from tfdist.data.randomness.one_process import drawing_by_pass
@@ -64,7 +65,11 @@ def prepare_input(arguments: dict[str, Any], strategy: tf.distribute.Strategy) -
     ```
     """
     x = arguments.get("x")
-    if not is_ours(strategy) or isinstance(x, tf.distribute.DistributedDataset):
+    if not is_ours(strategy):
+        return PreparedInput(arguments)
+    if isinstance(x, tf.distribute.DistributedDataset):
+        # For any other input, this runs when Keras distributes it.
+        strategy.preflight.before_dataset(x.common_dataset if isinstance(x, RankDataset) else None)
         return PreparedInput(arguments)
     check_input(x)
     kind = kind_of_input(x, has_class_weight=bool(arguments.get("class_weight")))

@@ -98,8 +98,8 @@ def _report_update(layer: keras.layers.Layer) -> None:
 
 def _nested_error(layer: keras.layers.Layer, cause: UnsupportedStepError) -> UnsupportedStepError:
     """Returns the error for a layer in a nested graph, where replicas cannot communicate."""
-    is_short = runner_of(tf.distribute.get_strategy()).batch_norm.in_short_step
-    batch = "this short batch" if is_short else "this step"
+    is_short = runner_of(tf.distribute.get_strategy()).batch_norm.allows_for_short_batches
+    batch = "a short batch" if is_short else "this step"
     remedy = ", or batch with drop_remainder=True" if is_short else ""
     return UnsupportedStepError(
         f"Batch normalization is synchronized for {batch}, but a step that runs on shards cannot "

@@ -17,12 +17,13 @@ from tfdist._compat.keras_version import keras, KERAS_3
 from tfdist.attached import Field, Record
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.comm.tensors import host_variable
-from tfdist.data.batches import is_batched
+from tfdist.data.batches import is_batched, static_count
 from tfdist.data.datasets.per_rank import has_per_rank_data
 from tfdist.errors import UnsupportedStepError
+from tfdist.step.batch_division import of_replicas
 from tfdist.step.batch_norm import mixing
 from tfdist.step.batch_norm.short_batches import short_batches, ShortBatches
-from tfdist.step.global_batch.batch_sizes import array_length, global_sizes, nominal_size
+from tfdist.step.global_batch.batch_sizes import array_length, nominal_size
 from tfdist.step.options import StepOptions
 
 MIN_SAMPLES = 32
@@ -160,23 +161,31 @@ class BatchNormChoice:
             _ModelInfo(call.model).has_local_trace |= not synchronizes
 
     def is_short(self, batch: object) -> bool:
-        """Returns whether a batch is too small for each replica's statistics.
+        """Returns whether any replica's shard of a batch is too small for statistics of its own.
 
-        No rank can tell that from its own shards, whose sizes a larger batch may have too. So for
-        a batch that may be short, this is a collective: every rank must call it.
+        For a batch that may be short, this is a collective: every rank must call it.
         """
         call = current_call()
         if call is None or call.epochs is None or not _CallInfo(call).may_keep_statistics:
+            return False
+        if _ModelInfo(call.model).needs_global_batch:  # as all its steps do
             return False
         short = self._short_batches(call)
         if short is ShortBatches.NONE or not tf.executing_eagerly():
             return False
         if short is ShortBatches.LAST and not call.epochs.is_last_step():
             return False
-        if _ModelInfo(call.model).needs_global_batch:  # as all its steps do
+        counts = (static_count(shard) or 0 for shard in of_replicas(batch, self._group))
+        num_small = sum(0 < count < MIN_SAMPLES for count in counts)
+        return bool(self._group.barrier(lambda: "look for a short batch", num_small))
+
+    @property
+    def allows_for_short_batches(self) -> bool:
+        """Whether a step that synchronizes does so only because a batch is short, or may be."""
+        call = current_call()
+        if call is None or not _CallInfo.short_batches.is_set(call):
             return False
-        sizes = global_sizes(batch, self._group)
-        return bool(sizes) and sizes[0] < self._min_batch_size
+        return _CallInfo(call).short_batches is not ShortBatches.NONE
 
     @contextlib.contextmanager
     def short_step(self) -> Iterator[None]:

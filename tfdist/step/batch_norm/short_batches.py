@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import enum
-import math
 
 import tensorflow as tf
 
 from tfdist._compat.calls import Call, changes_batch_size
 from tfdist.data.analysis.chain import kind_of, ramp_of
 from tfdist.data.datasets.per_rank import has_per_rank_data
-from tfdist.step.global_batch.batch_sizes import array_length, declared_sizes, nominal_size
+from tfdist.step.global_batch.batch_sizes import declared_sizes, nominal_size, trained_samples
 
 _KEEP_ORDER = ("cache", "map", "options", "prefetch")
 _KEEP_SIZES = (*_KEEP_ORDER, "repeat", "shuffle", "skip", "take")
@@ -40,7 +39,7 @@ def short_batches(call: Call, limit: int) -> ShortBatches:
     if size is None:
         return ShortBatches.ANY
 
-    samples, keeps_order = _batched_samples(data) if is_dataset else (_array_samples(call), True)
+    samples, keeps_order = _batched_samples(data) if is_dataset else (trained_samples(call), True)
     if samples is None or samples == tf.data.UNKNOWN_CARDINALITY:
         return ShortBatches.ANY
     if samples == tf.data.INFINITE_CARDINALITY or (samples % size or size) >= limit:
@@ -48,14 +47,6 @@ def short_batches(call: Call, limit: int) -> ShortBatches:
     # With `steps_per_epoch`, a pass over the data may end within an epoch.
     is_last = keeps_order and not call.arguments.get("steps_per_epoch")
     return ShortBatches.LAST if is_last else ShortBatches.ANY
-
-
-def _array_samples(call: Call) -> int | None:
-    """Returns how many samples of its arrays `fit` trains on."""
-    length = array_length(call.arguments.get("x"))
-    if length is None:
-        return None
-    return math.floor(length * (1.0 - (call.arguments.get("validation_split") or 0.0)))
 
 
 def _batched_samples(dataset: tf.data.Dataset) -> tuple[int | None, bool]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
+import math
 from collections.abc import Callable, Iterator
 
 import numpy as np
@@ -92,7 +93,7 @@ class BySize:
         if self._by_size is None or not tf.executing_eagerly():
             return self._step(batch)
 
-        sizes = global_sizes(batch, self._group)
+        sizes = _global_sizes(batch, self._group)
         if sizes not in self._by_size:
             if self._is_optional and len(self._by_size) == _MAX_OPTIONAL_TRACES:
                 return self._step(batch)
@@ -109,7 +110,7 @@ class BySize:
         return getattr(object.__getattribute__(self, "_step"), name)
 
 
-def global_sizes(batch: object, group: ProcessGroup) -> tuple[int, ...]:
+def _global_sizes(batch: object, group: ProcessGroup) -> tuple[int, ...]:
     """Returns the global size of each batched component, given this rank's eager shards.
 
     This is a collective: every rank must call it.
@@ -195,6 +196,14 @@ def array_length(arrays: object) -> int | None:
     """Returns the number of samples in a structure of arrays, if their shapes show it."""
     shapes = (getattr(part, "shape", ()) for part in tf.nest.flatten(arrays))
     return next((shape[0] for shape in map(tf.TensorShape, shapes) if shape.rank), None)
+
+
+def trained_samples(call: Call) -> int | None:
+    """Returns how many samples of its arrays a `fit` trains on, if their shapes show it."""
+    length = array_length(call.arguments.get("x"))
+    if length is None or call.arguments.get("validation_data") is not None:
+        return length  # Keras then ignores `validation_split`
+    return math.floor(length * (1.0 - (call.arguments.get("validation_split") or 0.0)))
 
 
 def nominal_size(call: Call | None) -> int | None:
