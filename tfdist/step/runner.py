@@ -188,6 +188,7 @@ class StepRunner:
             # Partition the batch, and with it the step.
             shards, sizes = self._shard(batch, is_global=is_global)
             step.syncs_batch_norm = self._syncs_batch_norm(call, facts.caller)
+            step.syncs_for_short_batch = self.batch_norm.allows_for_short_batches(call)
             execution = StepExecution(
                 self, step, facts, decision, fn, (shards, kwargs), replicas, sizes
             )

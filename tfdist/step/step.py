@@ -46,6 +46,7 @@ class Step:
         on_normalization: Called with a batch normalization layer that updates its statistics.
         is_in_stage: Whether the layers of a pipeline stage are being traced.
         syncs_batch_norm: Whether all batch normalization uses the global batch.
+        syncs_for_short_batch: Whether it does so only because the batch is short, or may be.
         moves_metrics_to_chief: Whether rank 0 takes over all metric state once it is summed, so
             that it can reset a metric alone.
         merges_slices: Whether duplicate indices of a sparse gradient may be summed.
@@ -81,6 +82,7 @@ class Step:
         self.on_normalization: Callable[[keras.layers.Layer], None] = lambda layer: None
         self.is_in_stage = False
         self.syncs_batch_norm = False
+        self.syncs_for_short_batch = False
         self.moves_metrics_to_chief = False
         self.has_global_batch = False
         self.merges_slices = call is not None and may_merge_slices(call.model)

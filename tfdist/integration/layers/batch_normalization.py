@@ -17,7 +17,6 @@ from tfdist.errors import UnsupportedStepError
 from tfdist.spmd.markers import local_mean, replicated, with_sharded_gradient
 from tfdist.step.global_batch.tracing import is_tracing_globally
 from tfdist.step.replicas import current_step, in_replica, step_context
-from tfdist.step.runner import runner_of
 
 Moments = tuple[tf.Tensor, tf.Tensor]
 
@@ -98,7 +97,7 @@ def _report_update(layer: keras.layers.Layer) -> None:
 
 def _nested_error(layer: keras.layers.Layer, cause: UnsupportedStepError) -> UnsupportedStepError:
     """Returns the error for a layer in a nested graph, where replicas cannot communicate."""
-    is_short = runner_of(tf.distribute.get_strategy()).batch_norm.allows_for_short_batches
+    is_short = current_step().syncs_for_short_batch
     batch = "a short batch" if is_short else "this step"
     remedy = ", or batch with drop_remainder=True" if is_short else ""
     return UnsupportedStepError(

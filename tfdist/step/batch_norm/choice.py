@@ -179,13 +179,9 @@ class BatchNormChoice:
         num_small = sum(0 < count < MIN_SAMPLES for count in counts)
         return bool(self._group.barrier(lambda: "look for a short batch", num_small))
 
-    @property
-    def allows_for_short_batches(self) -> bool:
-        """Whether a step that synchronizes does so only because a batch is short, or may be."""
-        call = current_call()
-        if call is None or not _CallInfo.short_batches.is_set(call):
-            return False
-        return _CallInfo(call).short_batches is not ShortBatches.NONE
+    def allows_for_short_batches(self, call: Call | None) -> bool:
+        """Returns whether the steps of `call` that synchronize do so only for short batches."""
+        return _CallInfo.short_batches.get(call, ShortBatches.NONE) is not ShortBatches.NONE
 
     @contextlib.contextmanager
     def short_step(self) -> Iterator[None]:
