@@ -1,5 +1,7 @@
 """Standard architectures are partitioned without any gather."""
 
+import warnings
+
 import keras
 import keras_hub
 import numpy as np
@@ -36,6 +38,8 @@ def bert():
 
 
 def lstm():
+    # Keras 3.16 says this of its own recurrent layers, also without tfdist.
+    warnings.filterwarnings("ignore", ".*does not support masking")
     layers = [keras.layers.Embedding(10, 4, mask_zero=True), keras.layers.LSTM(2, dropout=0.1)]
     return keras.Sequential([keras.Input((None,)), *layers]), IDS, LABELS
 

@@ -43,6 +43,7 @@ def test_generating_leaves_weights_sharded():
     run_case("scripts.token_loop")
 
 
+@pytest.mark.smoke  # it creates a tokenizer, which depends on another package
 def test_files_are_replaced_whole():
     run_case("saving.save_over_files", ranks=1)
 
