@@ -81,7 +81,8 @@ class BackgroundReducer(BucketReducer):
         )
         # A daemon, unlike those of a thread pool: a failing rank must not wait at exit for a peer
         # that never answers.
-        threading.Thread(target=self._work, daemon=True, name="tfdist-send").start()
+        self._thread = threading.Thread(target=self._work, daemon=True, name="tfdist-send")
+        self._starting = threading.Lock()
 
     def steps(self, values: list[Copies], state: ReducerState | None = None) -> Steps:
         number = self._packer.pack_then(self._start, values, tf.int64)(None)
@@ -104,7 +105,7 @@ class BackgroundReducer(BucketReducer):
         """Queues the all-reduce of a flat array, which it may overwrite."""
         future = concurrent.futures.Future[np.ndarray]()
         self._last = weakref.ref(future)
-        self._queue.put((array, future))
+        self._submit(array, future)
         return future
 
     def stop(self) -> None:
@@ -113,13 +114,25 @@ class BackgroundReducer(BucketReducer):
         Those all-reduces have either failed because a rank was lost, or are no longer needed.
         """
         stopped = concurrent.futures.Future[None]()
-        self._queue.put((None, stopped))
+        self._submit(None, stopped)
         stopped.result()
         self._started.clear()
 
     def reconfigure(self, all_reduce: PlannedAllReduce | BlockingAllReduce) -> None:
         """Uses another all-reduce from now on."""
         self._all_reduce = all_reduce
+
+    def _submit(
+        self,
+        array: np.ndarray | None,
+        future: concurrent.futures.Future[np.ndarray] | concurrent.futures.Future[None],
+    ) -> None:
+        # The thread starts late, since a rank may create its reducer in an exit handler, where
+        # Python 3.12.0 to 3.12.2 start none.
+        with self._starting:
+            if self._thread.ident is None:
+                self._thread.start()
+        self._queue.put((array, future))
 
     def _run_now(self, packed: np.ndarray) -> np.ndarray:
         last = self._last()
