@@ -44,6 +44,7 @@ def count():
 class Counter:
     def __call__(self):
         count()
+        self.label = f"step {steps}"  # saved with the attributes of `Counting`
 
 class Counting(keras.callbacks.Callback):
     def __init__(self):
@@ -55,9 +56,18 @@ class Counting(keras.callbacks.Callback):
         epochs.append(epoch)
 
 class Tracker:
-    seen = 0
+    seen, firsts, has_begun = 0, 0, False
     def update(self, epoch, logs):
         self.seen += 1
+        self.firsts += not self.has_begun
+        self.has_begun = True
+
+class DropOnce:
+    has_dropped = False
+    def __call__(self, epoch, rate):
+        factor = 1 if self.has_dropped else 0.1
+        self.has_dropped = True
+        return rate * factor
 
 def keeper(sign):
     best, improved = np.inf, []
@@ -89,11 +99,11 @@ tracker, notes, decay, has_decayed = Tracker(), {}, Decay(), False
 callbacks = [
     Counting(), rising, falling, keras.callbacks.LearningRateScheduler(schedule),
     keras.callbacks.LambdaCallback(functools.partial(note, notes), tracker.update),
-    keras.callbacks.LearningRateScheduler(decay),
+    keras.callbacks.LearningRateScheduler(decay), keras.callbacks.LearningRateScheduler(DropOnce()),
 ]
 def state():
     numbers = [steps, last, config.total, average, epochs, tracker.seen, ups, downs, notes]
-    return [*numbers, decay.calls, has_decayed]
+    return [*numbers, decay.calls, has_decayed, tracker.firsts]
 """
 
 
@@ -211,6 +221,59 @@ def test_assigning_what_cannot_be_saved_is_refused_unless_it_may_start_afresh(tm
     callback = create()
     model, _ = run(tmp_path, 2, callback, settings={"exclude": [callback]})
     assert saved_bytes(tmp_path, model) == 0
+
+
+def script_with(source):
+    script = types.ModuleType("__main__")
+    script.script = script
+    exec(source, vars(script))
+    return script
+
+
+KEEPER = """
+class Keeper:
+    is_signalled = False
+    def on_signal(self):
+        self.is_signalled = True
+    def __call__(self, epoch, logs):
+        self.best = value if self.is_signalled else None
+"""
+
+
+def test_a_string_that_a_method_assigns_to_its_object_is_refused(tmp_path):
+    script = script_with(KEEPER)
+    script.value, keeper = "secret", script.Keeper()
+    keeper.on_signal()
+    with pytest.raises(UnsupportedError, match=r"(?s)exclude=.*Keeper\.__call__\.best"):
+        run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=keeper))
+
+
+def test_a_flag_that_a_method_only_reads_starts_afresh(tmp_path):
+    script = script_with(KEEPER)
+    script.value, first, second = 1.0, script.Keeper(), script.Keeper()
+
+    class Signal(keras.callbacks.Callback):
+        def on_epoch_begin(self, epoch, logs=None):
+            signal.raise_signal(signal.SIGUSR2)
+
+    previous = signal.signal(signal.SIGUSR2, lambda *_: first.on_signal())
+    try:
+        run(tmp_path, 2, Signal(), keras.callbacks.LambdaCallback(on_epoch_end=first))
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=second))
+    assert (second.best, second.is_signalled) == (1.0, False)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_global_stays_the_callbacks_own_if_it_is_also_assigned_as_an_attribute(order):
+    script = script_with(
+        "def mark(*_): global done; done = True\ndef clear(*_): script.done = False"
+    )
+    script.done = False
+    callback = keras.callbacks.LambdaCallback(*[script.mark, script.clear][::order])
+    [scope] = [one for one in scopes_of(callback) if one.identity == (id(vars(script)), "done")]
+    assert scope.is_own
 
 
 def test_a_joining_worker_is_refused_only_for_a_variable_that_it_has_too():

@@ -42,8 +42,8 @@ _ADVICE = {
         "of plain values, and `set_state(state)`."
     ),
     "variable": (
-        "Closures and globals may hold only numbers and booleans, so keep it in an attribute of a "
-        "callback class."
+        "Closures, globals and their objects may hold only numbers and booleans, so keep it in an "
+        "attribute of a callback class."
     ),
 }
 
@@ -123,7 +123,7 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
             left_out += [
                 (name, "attribute", _name(path), type(one).__name__) for path, one in others.items()
             ]
-    left_out += [one for callback in callbacks for one in _unsavable_variables(callback)]
+    left_out += _unsavable_variables(callbacks)
     entries = [*states, (_NUMBERS, callback_numbers.collect(_numbers_of(callbacks)))]
     has_changes = any(changes for _, changes in entries)
     return dumps(entries, TENSOR_CODECS) if has_changes else b"", left_out
@@ -180,12 +180,21 @@ def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_
     return numbers
 
 
-def _unsavable_variables(callback: keras.callbacks.Callback) -> list[LeftOut]:
+def _unsavable_variables(callbacks: Sequence[keras.callbacks.Callback]) -> list[LeftOut]:
     """Describes the closures and globals to which a callback has assigned what cannot be saved."""
+    saved_with_attributes = {
+        id(value)
+        for callback in filter(_is_tracked, callbacks)
+        for _, value in (_tracked(callback).initial or {}).values()
+        if value is not None
+    }
     return [
         (type(callback).__name__, "variable", numbers.scope.name, kind)
+        for callback in callbacks
         for numbers in _numbers_of([callback])
-        if not _tracked(callback).may_start_afresh and (kind := numbers.unsavable_type())
+        if not _tracked(callback).may_start_afresh
+        and id(numbers.scope.owner) not in saved_with_attributes
+        and (kind := numbers.unsavable_type())
     ]
 
 

@@ -32,8 +32,9 @@ class Scope(NamedTuple):
         read: Returns its entries. A variable has one, or none while it is unassigned.
         write: Assigns to an entry.
         is_assignable: Whether the callback may assign to it, and not only change it in place.
-        is_own: Whether it is a `global` or `nonlocal` variable that the callback assigns. That is
-            never certain of an attribute, since other objects may have one of the same name.
+        is_own: Whether the callback assigns it as a `global` or `nonlocal` variable, or in a method
+            of the object that has it. Other code may mean another object's attribute of that name.
+        owner: The object whose method assigns it, if any.
     """
 
     name: str
@@ -42,6 +43,7 @@ class Scope(NamedTuple):
     write: Callable[[object, object], None]
     is_assignable: bool
     is_own: bool = False
+    owner: object = None
 
     def entries(self) -> dict[object, object]:
         """Returns the entries that a restart can find, and that are safe to look at."""
@@ -64,8 +66,9 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
 
 
 def add_scope(scopes: dict[tuple[int, str], Scope], scope: Scope) -> None:
-    """Adds a scope once, as assignable if any function assigns to it."""
-    if scope.is_assignable or scope.identity not in scopes:
+    """Adds a scope once, as assignable or as the callback's own if any function makes it so."""
+    known = scopes.get(scope.identity)
+    if known is None or scope.is_own or (scope.is_assignable and not known.is_own):
         scopes[scope.identity] = scope
 
 
@@ -96,7 +99,9 @@ class _Search:
             self._follow_function(value)
         elif isinstance(value, types.MethodType) and _is_script_function(value.__func__):
             self._follow_function(value.__func__)
-            self.follow(value.__qualname__, value.__self__, names_of(value.__func__.__code__))
+            self._follow_owner(
+                value.__qualname__, value.__self__, names_of(value.__func__.__code__)
+            )
         elif isinstance(value, functools.partial) and _is_script_function(value.func):
             self._follow_function(value.func)
             positional = zip(value.func.__code__.co_varnames, value.args, strict=False)
@@ -108,6 +113,14 @@ class _Search:
             calls = ("__call__",) if _is_callable_object(value) else ()
             for name in (*names.attributes, *calls):
                 self._follow_attribute(path, value, name, names)
+
+    def _follow_owner(self, path: str, owner: object, names: Names) -> None:
+        """Follows the object of a method with these `names`."""
+        self.follow(path, owner, names)
+        if _has_variables(owner):
+            for name in names.assigned_attributes:
+                scope = _variable(path, vars(owner), name, is_assignable=True)
+                add_scope(self._scopes, scope._replace(is_own=True, owner=owner))
 
     def _follow_attribute(self, path: str, owner: object, name: str, names: Names) -> None:
         method = inspect.getattr_static(type(owner), name, None)
