@@ -230,39 +230,102 @@ def script_with(source):
     return script
 
 
-KEEPER = """
-class Keeper:
-    is_signalled = False
-    def on_signal(self):
-        self.is_signalled = True
-    def __call__(self, epoch, logs):
-        self.best = value if self.is_signalled else None
+def test_a_string_that_a_method_assigns_to_its_object_is_refused(tmp_path):
+    script = script_with("class Keeper:\n def __call__(self, epoch, logs): self.best = 'secret'")
+    with pytest.raises(UnsupportedError, match=r"(?s)exclude=.*Keeper\.__call__\.best"):
+        run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=script.Keeper()))
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [("config['phase'] = 'fine'", r"config\[\]"), ("data.augments = True", r"data\.augments")],
+    ids=["string", "flag"],
+)
+def test_a_flag_is_not_saved_without_the_change_that_it_guards(tmp_path, change, name):
+    script = script_with(f"""
+import types
+config, data = {{"phase": "coarse"}}, types.SimpleNamespace(augments=False)
+class Switch:
+    is_applied = False
+    def update(self, epoch, logs):
+        if not self.is_applied:
+            {change}
+            self.is_applied = True
+""")
+    with pytest.raises(UnsupportedError, match=f"(?s)exclude=.*{name}"):
+        run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=script.Switch().update))
+
+
+STOPPER = """
+import keras, signal
+requested = False
+
+def request(*_):
+    global requested
+    requested = True
+
+class Stopper:
+    requested = False
+    def request(self, *_):
+        self.requested = True
+    def clear(self):
+        self.requested = False
+stopper = Stopper()
+
+class Stop(keras.callbacks.Callback):
+    def on_train_begin(self, logs=None):
+        self.requested, self.stopper, self.has_begun = False, Stopper(), False
+        {install}
+    def request(self, *_):
+        self.requested = True
+    def on_epoch_end(self, epoch, logs=None):
+        self.has_begun = True
+        self.model.stop_training = {flag}
 """
 
 
-def test_a_string_that_a_method_assigns_to_its_object_is_refused(tmp_path):
-    script = script_with(KEEPER)
-    script.value, keeper = "secret", script.Keeper()
-    keeper.on_signal()
-    with pytest.raises(UnsupportedError, match=r"(?s)exclude=.*Keeper\.__call__\.best"):
-        run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=keeper))
+@pytest.mark.parametrize(
+    ("install", "flag"),
+    [
+        ("signal.signal(number, request)", "requested"),
+        ("signal.signal(number, stopper.request)", "stopper.requested"),
+        (
+            "stopper.clear(); signal.signal(number, lambda *_: stopper.request())",
+            "stopper.requested",
+        ),
+        ("signal.signal(number, self.request)", "self.requested"),
+        ("signal.signal(number, lambda *_: self.request())", "self.requested"),
+        ("signal.signal(number, self.stopper.request)", "self.stopper.requested"),
+    ],
+    ids=["global", "object", "cleared", "callback", "lambda", "attribute"],
+)
+def test_a_flag_that_a_signal_handler_sets_does_not_stop_the_restart(tmp_path, install, flag):
+    check_restart_after_signal(tmp_path, signal.SIGUSR2, STOPPER.format(install=install, flag=flag))
 
 
-def test_a_flag_that_a_method_only_reads_starts_afresh(tmp_path):
-    script = script_with(KEEPER)
-    script.value, first, second = 1.0, script.Keeper(), script.Keeper()
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_flag_that_a_deferred_ctrl_c_sets_does_not_stop_the_restart():
+    source = STOPPER.format(install="signal.signal(number, self.request)", flag="self.requested")
+    check_restart_after_signal("run", signal.SIGINT, source, tfdist.HierarchicalStrategy())
 
-    class Signal(keras.callbacks.Callback):
-        def on_epoch_begin(self, epoch, logs=None):
-            signal.raise_signal(signal.SIGUSR2)
 
-    previous = signal.signal(signal.SIGUSR2, lambda *_: first.on_signal())
+def check_restart_after_signal(folder, number, source, strategy=None):
+    def epochs_of_run(*, is_signalled):
+        script = script_with(source)
+        script.number = number
+        send = keras.callbacks.LambdaCallback(
+            on_epoch_begin=lambda *_: is_signalled and signal.raise_signal(number)
+        )
+        model, _ = run(folder, 4, send, script.Stop(), strategy=strategy)
+        return model.history.epoch
+
+    previous = signal.getsignal(number)
     try:
-        run(tmp_path, 2, Signal(), keras.callbacks.LambdaCallback(on_epoch_end=first))
+        assert epochs_of_run(is_signalled=True) == [0]
+        assert epochs_of_run(is_signalled=False) == [1, 2, 3]
     finally:
-        signal.signal(signal.SIGUSR2, previous)
-    run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=second))
-    assert (second.best, second.is_signalled) == (1.0, False)
+        signal.signal(number, previous)
 
 
 @pytest.mark.parametrize("order", [1, -1])

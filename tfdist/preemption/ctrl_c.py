@@ -140,6 +140,11 @@ class _Recorder:
     owner: DeferredCtrlC
     replaced: _Handler
 
+    @property
+    def __wrapped__(self) -> object:
+        """The script's handler, under the name by which Python's own wrappers expose theirs."""
+        return self.replaced
+
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if not self.owner.defer():
             self.replaced(number, frame)

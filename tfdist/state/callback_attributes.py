@@ -30,7 +30,7 @@ from tfdist.state.attribute_parts import (
     takes_attributes,
     Unnamed,
 )
-from tfdist.state.callback_scopes import scopes_of
+from tfdist.state.callback_scopes import attribute_identity, scopes_of, scopes_of_signal_handlers
 
 LeftOut: TypeAlias = tuple[str, str, str, str]
 """What cannot be saved: the callback's class, "attribute" or "variable", its name and its type."""
@@ -42,8 +42,8 @@ _ADVICE = {
         "of plain values, and `set_state(state)`."
     ),
     "variable": (
-        "Closures, globals and their objects may hold only numbers and booleans, so keep it in an "
-        "attribute of a callback class."
+        "Keep it in an attribute of a callback class, which can hold strings, flags and containers "
+        "of any size."
     ),
 }
 
@@ -53,13 +53,15 @@ class _Tracked(NotCopied):
     """The parts of a callback's attributes after `on_train_begin`, and which have changed since.
 
     `initial` holds each part's checksum, or the part itself if it has no checksum. `numbers` tracks
-    what the callback's functions keep elsewhere.
+    what the callback's functions keep elsewhere. `signalled` identifies the scopes that signal
+    handlers assign: a flag there asks this process to stop, and not a restarted one.
     """
 
     initial: dict[Path, tuple[int | None, object]] | None = None
     changed: set[Path] = dataclasses.field(default_factory=set)
     may_start_afresh: bool = False
     numbers: list[callback_numbers.Numbers] | None = None
+    signalled: frozenset[tuple[int, str]] = frozenset()
 
 
 class _CallbackInfo(Record):
@@ -175,7 +177,11 @@ def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_
             continue
         tracked = _tracked(callback)
         if tracked.numbers is None:
-            tracked.numbers = list(map(callback_numbers.Numbers, scopes_of(callback)))
+            tracked.signalled = scopes_of_signal_handlers()
+            tracked.numbers = [
+                callback_numbers.Numbers(scope, is_signalled=scope.identity in tracked.signalled)
+                for scope in scopes_of(callback)
+            ]
         numbers += tracked.numbers
     return numbers
 
@@ -188,14 +194,21 @@ def _unsavable_variables(callbacks: Sequence[keras.callbacks.Callback]) -> list[
         for _, value in (_tracked(callback).initial or {}).values()
         if value is not None
     }
-    return [
-        (type(callback).__name__, "variable", numbers.scope.name, kind)
-        for callback in callbacks
-        for numbers in _numbers_of([callback])
-        if not _tracked(callback).may_start_afresh
-        and id(numbers.scope.owner) not in saved_with_attributes
-        and (kind := numbers.unsavable_type())
-    ]
+    left_out = []
+    for callback in callbacks:
+        if _tracked(callback).may_start_afresh:
+            continue
+        scopes = [
+            numbers
+            for numbers in _numbers_of([callback])
+            if id(numbers.scope.owner) not in saved_with_attributes
+        ]
+        # A restored flag such as `is_applied` would keep the restart from repeating a lost change.
+        needs_all = any(numbers.has_changed_own_flag() for numbers in scopes)
+        for numbers in scopes:
+            if kind := numbers.unsavable_type() or (needs_all and numbers.unsaved_type()):
+                left_out.append((type(callback).__name__, "variable", numbers.scope.name, kind))
+    return left_out
 
 
 def _is_tracked(callback: keras.callbacks.Callback) -> bool:
@@ -218,7 +231,11 @@ def _changes(
         return {}, {}
     changes = {}
     others = {}
-    for path, part in parts_of(callback, callbacks).items():
+    parts = parts_of(callback, callbacks)
+    for path, part in parts.items():
+        if type(part.value) in callback_numbers.FLAGS:
+            if attribute_identity(parts.get(path[:-1], part).value, path[-1]) in tracked.signalled:
+                continue
         checksum, value = tracked.initial.get(path, (None, None))
         is_same = part.value is value if part.checksum is None else part.checksum == checksum
         if is_same and path not in tracked.changed:

@@ -11,6 +11,7 @@ import collections
 import contextlib
 import functools
 import inspect
+import signal
 import types
 import weakref
 from collections.abc import Callable, Mapping
@@ -65,6 +66,20 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     return search.run()
 
 
+def scopes_of_signal_handlers() -> frozenset[tuple[int, str]]:
+    """Returns the identities of the scopes to which the installed signal handlers may assign."""
+    search = _Search(enters_callbacks=True)
+    for handler in map(signal.getsignal, signal.valid_signals()):
+        search.follow("", handler, Names())
+        search.follow("", getattr(handler, "__wrapped__", None), Names())
+    return frozenset(scope.identity for scope in search.run() if scope.is_assignable)
+
+
+def attribute_identity(owner: object, name: object) -> tuple[int, object]:
+    """Returns the identity of the scope that is this attribute of an object."""
+    return id(getattr(owner, "__dict__", None)), name
+
+
 def add_scope(scopes: dict[tuple[int, str], Scope], scope: Scope) -> None:
     """Adds a scope once, as assignable or as the callback's own if any function makes it so."""
     known = scopes.get(scope.identity)
@@ -79,7 +94,8 @@ def is_proxy(value: object) -> bool:
 
 
 class _Search:
-    def __init__(self) -> None:
+    def __init__(self, *, enters_callbacks: bool = False) -> None:
+        self._enters_callbacks = enters_callbacks
         self._scopes: dict[tuple[int, str], Scope] = {}
         self._followed: set[tuple[int, object]] = set()
         # A queue, since a long chain of objects would exceed the recursion limit.
@@ -109,7 +125,7 @@ class _Search:
         elif isinstance(value, dict):
             if self._is_new(value, names):
                 self._add(_dictionary(path, value), names)
-        elif _has_variables(value) and self._is_new(value, names):
+        elif self._enters(value) and self._is_new(value, names):
             calls = ("__call__",) if _is_callable_object(value) else ()
             for name in (*names.attributes, *calls):
                 self._follow_attribute(path, value, name, names)
@@ -117,7 +133,7 @@ class _Search:
     def _follow_owner(self, path: str, owner: object, names: Names) -> None:
         """Follows the object of a method with these `names`."""
         self.follow(path, owner, names)
-        if _has_variables(owner):
+        if self._enters(owner):
             for name in names.assigned_attributes:
                 scope = _variable(path, vars(owner), name, is_assignable=True)
                 add_scope(self._scopes, scope._replace(is_own=True, owner=owner))
@@ -161,6 +177,11 @@ class _Search:
         add_scope(self._scopes, scope)
         for key, value in scope.entries().items():
             self.follow(scope.name if key == "" else f"{scope.name}[{key!r}]", value, names)
+
+    def _enters(self, value: object) -> bool:
+        if isinstance(value, keras.callbacks.Callback):
+            return self._enters_callbacks
+        return _has_variables(value)
 
     def _is_new(self, value: object, names: Names | None) -> bool:
         is_new = (id(value), names) not in self._followed
