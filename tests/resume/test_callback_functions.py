@@ -310,6 +310,41 @@ def test_a_flag_that_a_deferred_ctrl_c_sets_does_not_stop_the_restart():
     check_restart_after_signal("run", signal.SIGINT, source, tfdist.HierarchicalStrategy())
 
 
+def test_a_flag_that_a_hook_sets_is_saved_though_a_signal_handler_could_set_it(tmp_path):
+    source = """
+import keras, signal
+class Drop(keras.callbacks.Callback):
+    has_dropped, drops = False, 0
+    def drop(self, *_):
+        self.has_dropped = True
+        self.drops += 1
+    def on_train_begin(self, logs=None):
+        signal.signal(signal.SIGUSR2, self.drop)
+    def on_epoch_end(self, epoch, logs=None):
+        if not self.has_dropped:
+            self.drop()
+"""
+    previous = signal.getsignal(signal.SIGUSR2)
+    try:
+        run(tmp_path, 1, script_with(source).Drop())
+        run(tmp_path, 2, callback := script_with(source).Drop())
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert callback.drops == 1
+
+
+def test_a_global_flag_is_saved_beside_a_string_in_a_dictionary(tmp_path):
+    source = """
+improved, summary = False, {}
+def keep(epoch, logs):
+    global improved
+    improved, summary["path"] = True, f"{epoch}.keras"
+"""
+    for script in (script_with(source), script_with(source)):
+        run(tmp_path, 1, keras.callbacks.LambdaCallback(on_epoch_end=script.keep))
+    assert (script.improved, script.summary) == (True, {})
+
+
 def check_restart_after_signal(folder, number, source, strategy=None):
     def epochs_of_run(*, is_signalled):
         script = script_with(source)

@@ -30,7 +30,7 @@ from tfdist.state.attribute_parts import (
     takes_attributes,
     Unnamed,
 )
-from tfdist.state.callback_scopes import attribute_identity, scopes_of, scopes_of_signal_handlers
+from tfdist.state.callback_scopes import assigned_only_by_signals, attribute_identity, scopes_of
 
 LeftOut: TypeAlias = tuple[str, str, str, str]
 """What cannot be saved: the callback's class, "attribute" or "variable", its name and its type."""
@@ -53,8 +53,8 @@ class _Tracked(NotCopied):
     """The parts of a callback's attributes after `on_train_begin`, and which have changed since.
 
     `initial` holds each part's checksum, or the part itself if it has no checksum. `numbers` tracks
-    what the callback's functions keep elsewhere. `signalled` identifies the scopes that signal
-    handlers assign: a flag there asks this process to stop, and not a restarted one.
+    what the callback's functions keep elsewhere. `signalled` identifies the scopes that only
+    signal handlers assign: a flag there asks this process to stop, and not a restarted one.
     """
 
     initial: dict[Path, tuple[int | None, object]] | None = None
@@ -171,16 +171,20 @@ def restore(
 def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_numbers.Numbers]:
     """Returns the trackers of the callbacks' scopes, which note their values on the first call."""
     numbers = []
+    signalled = None
     for callback in callbacks:
         # A helper that tfdist adds during `fit` has no model.
         if hasattr(callback, "get_state") or getattr(callback, "model", None) is None:
             continue
         tracked = _tracked(callback)
         if tracked.numbers is None:
-            tracked.signalled = scopes_of_signal_handlers()
+            if signalled is None:
+                signalled = assigned_only_by_signals(callbacks)
+            tracked.signalled = signalled
             tracked.numbers = [
-                callback_numbers.Numbers(scope, is_signalled=scope.identity in tracked.signalled)
+                callback_numbers.Numbers(scope)
                 for scope in scopes_of(callback)
+                if not (scope.is_own and scope.identity in signalled)
             ]
         numbers += tracked.numbers
     return numbers
@@ -204,7 +208,7 @@ def _unsavable_variables(callbacks: Sequence[keras.callbacks.Callback]) -> list[
             if id(numbers.scope.owner) not in saved_with_attributes
         ]
         # A restored flag such as `is_applied` would keep the restart from repeating a lost change.
-        needs_all = any(numbers.has_changed_own_flag() for numbers in scopes)
+        needs_all = any(numbers.has_changed_flag_of_object() for numbers in scopes)
         for numbers in scopes:
             if kind := numbers.unsavable_type() or (needs_all and numbers.unsaved_type()):
                 left_out.append((type(callback).__name__, "variable", numbers.scope.name, kind))

@@ -1,8 +1,8 @@
 """Saves the numbers that callbacks change during `fit` in their closures and globals.
 
 Unlike a callback's attributes, these variables belong to the whole script, so only numbers and
-containers of them are saved, and a flag only in a variable that the callback assigns itself and no
-signal handler does. A string may be a secret, and any other flag may ask this process to stop.
+containers of them are saved, and a flag only in a variable that the callback assigns itself. A
+string may be a secret, and any other flag may ask this process to stop.
 """
 
 from __future__ import annotations
@@ -39,16 +39,10 @@ class _Initial(NamedTuple):
 
 
 class Numbers:
-    """Tracks the entries of one scope.
+    """Tracks the entries of one scope."""
 
-    Args:
-        scope: The scope.
-        is_signalled: Whether a signal handler may assign to it.
-    """
-
-    def __init__(self, scope: Scope, *, is_signalled: bool) -> None:
-        self.scope = scope._replace(is_own=scope.is_own and not is_signalled)
-        self._is_signalled = is_signalled
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
         self._changed: dict[object, bool] = {}  # whether each was assigned anew
         self._initial: dict[object, _Initial] = {}
         room: float = _MAX_NUMBERS
@@ -89,13 +83,15 @@ class Numbers:
         fits = _count(value, _MAX_NUMBERS, in_arrays=False) <= _MAX_NUMBERS
         return "" if fits else type(value).__name__
 
-    def has_changed_own_flag(self) -> bool:
-        """Returns whether a flag that is saved has another value than when training began."""
-        return self.scope.is_own and bool(self._type_of_change(FLAGS))
+    def has_changed_flag_of_object(self) -> bool:
+        """Returns whether a method has changed a flag of its object, which is saved."""
+        return (
+            self.scope.is_own and self.scope.owner is not None and bool(self._type_of_change(FLAGS))
+        )
 
     def unsaved_type(self) -> str:
         """Returns the type of a changed string or flag that starts afresh, or else ""."""
-        if self.scope.is_own or self._is_signalled or not self.scope.is_assignable:
+        if self.scope.is_own or not self.scope.is_assignable:
             return ""
         return self._type_of_change((str, *FLAGS))
 

@@ -14,7 +14,7 @@ import inspect
 import signal
 import types
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, TypeGuard
 
 from tfdist._compat.keras_version import keras
@@ -66,12 +66,31 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     return search.run()
 
 
-def scopes_of_signal_handlers() -> frozenset[tuple[int, str]]:
-    """Returns the identities of the scopes to which the installed signal handlers may assign."""
+def assigned_only_by_signals(
+    callbacks: Iterable[keras.callbacks.Callback],
+) -> frozenset[tuple[int, str]]:
+    """Returns the identities of the scopes that a signal handler assigns, and no hook of training.
+
+    The hooks around training do not count, since they name a handler to install or remove it.
+    """
+    handlers = list(map(signal.getsignal, signal.valid_signals()))
+    wrapped = [getattr(handler, "__wrapped__", None) for handler in handlers]
+    signalled = _assigned_by([*handlers, *wrapped])
+    if not signalled:
+        return signalled
+    return signalled - _assigned_by(hook for one in callbacks for hook in _hooks_of_training(one))
+
+
+def _hooks_of_training(callback: keras.callbacks.Callback) -> list[object]:
+    names = {name for name in dir(keras.callbacks.Callback) if name.startswith("on_")}
+    hooks = [getattr(callback, name) for name in sorted(names - {"on_train_begin", "on_train_end"})]
+    return [*hooks, vars(callback).get("schedule")]
+
+
+def _assigned_by(functions: Iterable[object]) -> frozenset[tuple[int, str]]:
     search = _Search(enters_callbacks=True)
-    for handler in map(signal.getsignal, signal.valid_signals()):
-        search.follow("", handler, Names())
-        search.follow("", getattr(handler, "__wrapped__", None), Names())
+    for function in functions:
+        search.follow("", function, Names())
     return frozenset(scope.identity for scope in search.run() if scope.is_assignable)
 
 
