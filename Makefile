@@ -101,9 +101,9 @@ clean: ## Remove all environments and all results
 test-current: .venv/dev
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "$(FAST)"
 
-# The same tests on another Python, which is found or fetched.
+# The same tests on another Python, which is found or fetched. BRIEF leaves out those that `test-addons` runs on 3.11.
 test-python: .venv-py$(VERSION)/ready
-	$(ALLOCATOR) .venv-py$(VERSION)/bin/$(PYTEST) -m "$(FAST)"
+	$(ALLOCATOR) .venv-py$(VERSION)/bin/$(PYTEST) -m "$(FAST) $(if $(BRIEF),and not every_stack)"
 
 test-horovod: .venv/tested
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "horovod $(if $(BRIEF),and (smoke or not slow))"
