@@ -16,6 +16,7 @@ from tests.support.restarts import in_one_process
 from tfdist import callbacks
 from tfdist.callbacks import LargeBatch
 from tfdist.errors import InvalidArgumentError, UnsupportedError
+from tfdist.integration.tensorflow_settings import disable_arithmetic_optimizer
 from tfdist.optimizers import DGC, GradientAccumulation, LARS
 
 X = np.random.default_rng(0).normal(size=(250, 40)).astype("float32")
@@ -36,6 +37,8 @@ def build(optimizer=None, momentum=0.99):
 
 
 def train(model, *listed, epochs=EPOCHS, **arguments):
+    # As a strategy does. Otherwise two traces may round differently, and LARS amplifies that.
+    disable_arithmetic_optimizer()
     arguments = {"batch_size": 16, "shuffle": False, "verbose": 0, **arguments}
     model.fit(X, Y, epochs=epochs, callbacks=list(listed), **arguments)
     return np.concatenate([np.ravel(weight) for weight in model.get_weights()])
