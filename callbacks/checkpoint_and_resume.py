@@ -98,7 +98,8 @@ class CheckpointAndResume(ControlCallback):
         handle_signals: Whether SIGTERM and SIGUSR1 save a checkpoint and exit with code 75. With
             `False` they act as they do without this callback. Defaults to `True`.
         restore_history: Whether the `History` that `fit` returns includes the epochs of earlier
-            runs. Defaults to `False`: it starts at the interrupted epoch.
+            runs, from its `initial_epoch` on. With `False` it starts at the interrupted epoch, and
+            checkpoints hold no logged arrays. Defaults to `True`.
         incremental: Whether checkpoints share files named `frozen.*`, so that frozen weights are
             stored once in any run and storage. A copy of a checkpoint then needs those files.
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
@@ -124,8 +125,8 @@ class CheckpointAndResume(ControlCallback):
         ...     for epochs in (2, 3):
         ...         checkpoints = CheckpointAndResume(folder)
         ...         history = model.fit(x, y, epochs=epochs, verbose=0, callbacks=[checkpoints])
-        >>> history.epoch
-        [2]
+        >>> history.epoch  # the second `fit` has trained only the last of these
+        [0, 1, 2]
 
     Limits:
         Random numbers whose state is in no variable, such as those of `tf.random.uniform` and of
@@ -143,7 +144,7 @@ class CheckpointAndResume(ControlCallback):
         *,
         background: bool = True,
         handle_signals: bool = True,
-        restore_history: bool = False,
+        restore_history: bool = True,
         incremental: bool = False,
         allow_changes: bool = False,
         exclude: Sequence[object] = (),
@@ -174,6 +175,7 @@ class CheckpointAndResume(ControlCallback):
         self.restore_history = restore_history
         self.incremental = incremental
         self._history: list[EpochLogs] = []
+        self._epochs_of_fit = range(0)
         self._after_others: keras.callbacks.Callback | None = None
         self._ema: EmaWeights | None = None
         self._has_stopped_within_epoch = False
@@ -270,6 +272,7 @@ class CheckpointAndResume(ControlCallback):
         if not self.allow_changes:
             from_chief(runner.group, check_run)
         identity.begin(checkpoint.about)
+        self._epochs_of_fit = identity.epochs_of_fit(checkpoint.about)
         self._resumed = Resumption(
             self.model, checkpoint, shuffles, order, allows_changes=self.allow_changes
         )
@@ -471,7 +474,7 @@ class CheckpointAndResume(ControlCallback):
 
     def _after_epoch(self, epoch: int, logs: dict[str, float], shuffles: ShuffleState) -> None:
         shuffles.record(epoch + 1)
-        # Arrays, such as confusion matrices, could outgrow the weights.
+        # Arrays, such as confusion matrices, can outgrow the weights, so store none in vain.
         saved_logs = plain_logs(logs or {}, keeps_arrays=self.restore_history)
         self._history.append({"epoch": epoch, "logs": saved_logs})
         if self._ema is not None:
@@ -504,8 +507,9 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:
+                epochs = [entry for entry in self._history if entry["epoch"] in self._epochs_of_fit]
                 for history in callbacks_of(keras.callbacks.History):
-                    fill_history(history, self._history)
+                    fill_history(history, epochs)
         shuffles.record(first_epoch())
 
     def _end_resumption(self, batch: int = 0, logs: object = None) -> None:

@@ -47,8 +47,7 @@ def main() -> None:
     )
     _, accuracy = model.evaluate(*test, verbose=0)
     if strategy.is_chief:
-        if history.epoch:  # a resumed run may have none left
-            plot(history.history, options)
+        plot(history.history, options)
         print(f"test accuracy: {accuracy:.4f}")
 
 

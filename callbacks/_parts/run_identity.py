@@ -229,7 +229,16 @@ class RunIdentity:
 
         That `fit` would have more epochs than this one, and may have other arguments.
         """
-        return _place_of(about) > (self._fit.epochs, 0) and not about["run"].get("is_first_fit")
+        is_first_fit = about.get("run", {}).get("is_first_fit")
+        return _place_of(about) > (self._fit.epochs, 0) and not is_first_fit
+
+    def epochs_of_fit(self, about: About) -> range:
+        """Returns which epochs of a checkpoint are this `fit`'s, in a script with several."""
+        end = self._fit.epochs
+        if not self._may_be_of_later_fit(about):
+            # A script that has lowered `epochs` still gets the weights of the last saved epoch.
+            end = max(end, about["place"]["epoch"])
+        return range(self._call.arguments.get("initial_epoch") or 0, end)
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""

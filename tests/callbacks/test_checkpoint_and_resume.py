@@ -50,7 +50,7 @@ def test_a_recreated_model_resumes_although_keras_renumbers_its_weights(tmp_path
             np.ones((4, 1)),
             epochs=epochs,
             verbose=0,
-            callbacks=[CheckpointAndResume(tmp_path)],
+            callbacks=[CheckpointAndResume(tmp_path, restore_history=False)],
         )
     assert history.epoch == [1]
 
@@ -142,7 +142,7 @@ def test_a_batch_stays_grown_where_its_callback_stands_first(tmp_path):
     def batch_sizes(folder, epochs):
         callbacks = [
             BatchSizeRamp("plateau", monitor="learning_rate", patience=1, factor=2),
-            CheckpointAndResume(folder),
+            CheckpointAndResume(folder, restore_history=False),
         ]
         return (
             model_of(sgd)

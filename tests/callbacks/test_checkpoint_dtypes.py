@@ -85,7 +85,7 @@ def test_bfloat16_training_resumes_exactly():
         )
         return history.epoch, [weight.tobytes() for weight in model.get_weights()]
 
-    _, uninterrupted = train(2, [CheckpointAndResume("run")])
+    _, uninterrupted = train(2, [CheckpointAndResume("run", restore_history=False)])
     if strategy.is_chief:
         pathlib.Path("run/epoch-000002.tfdist").unlink()
-    assert train(2, [CheckpointAndResume("run")]) == ([1], uninterrupted)
+    assert train(2, [CheckpointAndResume("run", restore_history=False)]) == ([1], uninterrupted)

@@ -113,9 +113,7 @@ def check_random_run(seed):
     expected = script.start(data, [make() for make in makers])
 
     options = {"every_epochs": rng.choice([1, 1, 2]), "every_steps": rng.choice([None, 1, 2])}
-    checkpoint = functools.partial(
-        ours.CheckpointAndResume, folder, restore_history=True, **options
-    )
+    checkpoint = functools.partial(ours.CheckpointAndResume, folder, **options)
     makers.insert(rng.randint(0, len(makers)), checkpoint)
     hooks = ["epoch_begin", "batch_begin", "batch_end", "batch_end", "epoch_end"]
     if data is validated:
@@ -182,9 +180,9 @@ def test_stops_and_swapped_averages_resume_to_the_plain_result():
     start(epochs=1)
     start(Interrupt("stop", 1, STEPS - 1))
     start(Interrupt("crash", 3))
-    assert_same_result(start(restore_history=True), expected, tolerance=1e-5)
-    assert_same_result(start(restore_history=True), expected, "finished", tolerance=1e-5)
-    history, _ = start()
+    assert_same_result(start(), expected, tolerance=1e-5)
+    assert_same_result(start(), expected, "finished", tolerance=1e-5)
+    history, _ = start(restore_history=False)
     assert history == {}
 
 
@@ -214,7 +212,7 @@ def test_stops_with_other_data(steps_per_execution, tmp_path):
         inputs.append(of_unknown_length)
     for index, data in enumerate(inputs):
         expected = script.start(data, [])
-        checkpoint = ours.CheckpointAndResume(tmp_path / str(index), restore_history=True)
+        checkpoint = ours.CheckpointAndResume(tmp_path / str(index))
         for position in ((0, STEPS - 1), (2, 1), (3, STEPS - 1)):
             script.start(data, [checkpoint, Interrupt("stop", *position)])
         assert_same_result(script.start(data, [checkpoint]), expected, data.__name__)
@@ -242,7 +240,7 @@ def test_stops_with_sharding_local_steps_and_pipelines():
     for feature, value in features.items():
         run = functools.partial(start, tfdist.HierarchicalStrategy(**{feature: value}), feature)
         expected = run()
-        checkpoint = ours.CheckpointAndResume(feature, restore_history=True)
+        checkpoint = ours.CheckpointAndResume(feature)
         run(checkpoint, Interrupt("stop", 0, 1))
         run(checkpoint, epochs=2)
         assert_same_result(run(checkpoint), expected, feature, tolerance=1e-6)
@@ -261,7 +259,7 @@ def test_the_best_weights_survive_a_preemption_in_the_last_epoch():
 
     expected = start()
     for folder, others in (("finished", []), ("preempted", [Interrupt("preemption", 1, 3)])):
-        checkpoint = ours.CheckpointAndResume(folder, restore_history=True)
+        checkpoint = ours.CheckpointAndResume(folder)
         start(checkpoint, *others)
         assert_same_result(start(checkpoint), expected, folder)
 
@@ -310,7 +308,7 @@ def test_a_switch_to_or_from_a_schedule_shifts_no_variable(tmp_path, monkeypatch
             if has_second:  # whose step counter follows the first one's rate
                 model.second = keras.optimizers.SGD(0.1)
                 model.second.build(model.trainable_variables)
-        checkpoint = ours.CheckpointAndResume(tmp_path / folder)
+        checkpoint = ours.CheckpointAndResume(tmp_path / folder, restore_history=False)
         return model.fit(X, Y, epochs=epochs, verbose=0, callbacks=[checkpoint]).epoch
 
     start("alone", 0.1, 1, has_second=False)

@@ -189,7 +189,12 @@ def test_more_epochs_are_no_change_of_the_script(tmp_path, caplog):
     with in_one_process():
         for epochs in (8, 12):
             model = build()
-            train(model, LargeBatch("lars"), callbacks.CheckpointAndResume(tmp_path), epochs=epochs)
+            train(
+                model,
+                LargeBatch("lars"),
+                callbacks.CheckpointAndResume(tmp_path, restore_history=False),
+                epochs=epochs,
+            )
     assert model.history.epoch == [8, 9, 10, 11]
     assert "changed" not in caplog.text
 

@@ -165,5 +165,6 @@ def test_a_resumed_run_has_the_rates_of_its_twin(seed, kind, new_model, tmp_path
     else:
         steps = recipe.twin(resumed_epoch=epoch)
     assert_moves(after.seen, steps[first:])
-    rates = {number: rate for number, rate, _ in steps[first:]}
+    logged = steps if kind == "CheckpointAndResume" else steps[first:]
+    rates = {number: rate for number, rate, _ in logged}
     np.testing.assert_allclose(history.history["learning_rate"], list(rates.values()), rtol=1e-5)

@@ -76,7 +76,7 @@ def test_a_pipeline_over_ranks_resumes():
             epochs=2,
             shuffle=False,
             verbose=0,
-            callbacks=[CheckpointAndResume("run")],
+            callbacks=[CheckpointAndResume("run", restore_history=False)],
         )
         if strategy.is_chief:
             pathlib.Path("run/epoch-000002.tfdist").unlink()

@@ -279,6 +279,7 @@ def train(name, strategy, folder: pathlib.Path, *, interrupt=False):
         set_state=lambda state: None,
     )
     resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1, every_steps=case.every_steps)
+    resume.restore_history = False  # the first releases, which run this too, have no such argument
     data = dataset(shuffled=case.shuffled)
     try:
         history = model.fit(

@@ -70,5 +70,6 @@ def train(name, folder, epochs):
         model = create_model()
     data = None if name == "federated" else cases.dataset()
     resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1)
+    resume.restore_history = False  # the first releases, which run this too, have no such argument
     history = model.fit(data, epochs=epochs, shuffle=False, verbose=0, callbacks=[resume])
     return {"epochs": history.epoch, "weights": cases.weights_of(model)}

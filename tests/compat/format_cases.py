@@ -33,7 +33,9 @@ def train(name, strategy, folder, *, resumes):
         model = cases.compiled(cases.network(layer), cases.dgc())
     if not resumes:  # a resumed run has these values only from the checkpoint
         layer.table.assign(np.tile(cases.wave((1, 6), 0), (ROWS, 1)))
-    checkpoints = tfdist.callbacks.CheckpointAndResume(folder, incremental=INCREMENTAL[name])
+    checkpoints = tfdist.callbacks.CheckpointAndResume(
+        folder, incremental=INCREMENTAL[name], restore_history=False
+    )
     history = model.fit(
         cases.dataset(), epochs=2 + resumes, shuffle=False, verbose=0, callbacks=[checkpoints]
     )
@@ -65,7 +67,7 @@ def train_with_outside_state(strategy, folder, *, resumes):
         model = cases.network()
         model.compile(cases.sgd(), lambda y, p: weight * tf.reduce_mean((y - p) ** 2, -1))
     annealing = Annealing(lambda: weight, None if resumes else 6)
-    checkpoints = tfdist.callbacks.CheckpointAndResume(folder)
+    checkpoints = tfdist.callbacks.CheckpointAndResume(folder, restore_history=False)
     history = model.fit(
         cases.dataset(), epochs=3, shuffle=False, verbose=0, callbacks=[checkpoints, annealing]
     )

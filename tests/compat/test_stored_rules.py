@@ -20,7 +20,7 @@ WITH_LARS = {"trust_coefficient": 0.1}
 
 
 def train(model, folder, epochs):
-    callbacks = [CheckpointAndResume(folder, keep=1)]
+    callbacks = [CheckpointAndResume(folder, keep=1, restore_history=False)]
     history = model.fit(
         cases.dataset(), epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks
     )

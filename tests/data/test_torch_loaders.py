@@ -92,7 +92,7 @@ def test_torch_loaders_train_and_resume_as_in_one_process():
         if case in plain:
             assert_same_result(expected, plain[case], f"{case}, undisturbed", tolerance=1e-5)
 
-        checkpoint = CheckpointAndResume(case, every_steps=1, restore_history=True)
+        checkpoint = CheckpointAndResume(case, every_steps=1)
         for interruption in interruptions:
             script.start(data, [checkpoint, Interrupt(*interruption)])
             # An unseeded script starts from other states each time.

@@ -26,7 +26,6 @@ def distribute(features, **options):
 def fine_tune(build, data, features, epochs, **adam):
     """Returns the trained KerasHub model and its history."""
     keras.config.set_dtype_policy("mixed_bfloat16" if "bfloat16" in features else "float32")
-    history = {}
     for last in (epochs // 2, epochs) if "resumed" in features else (epochs,):
         keras.utils.set_random_seed(0)
         model = build()
@@ -49,6 +48,6 @@ def fine_tune(build, data, features, epochs, **adam):
             else []
         )
         fitted = model.fit(data(), epochs=last, callbacks=callbacks, shuffle=False, verbose=0)
-        history = {name: history.get(name, []) + values for name, values in fitted.history.items()}
+    history = fitted.history
     assert len(history["loss"]) == epochs
     return model.unpipelined() if "gpipe" in features else model, history

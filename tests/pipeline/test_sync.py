@@ -153,7 +153,7 @@ def test_a_pipeline_is_one_worker_of_diloco_and_resumes_with_another_cut():
         optimizer,
         **over_ranks(four_calls, [3, 1]),
         data=data,
-        callbacks=[CheckpointAndResume("part")],
+        callbacks=[CheckpointAndResume("part", restore_history=False)],
     )
     assert other.history.epoch == [1]
     assert distance(other, expected) < 1e-5
@@ -281,7 +281,9 @@ def test_pipelines_share_out_simulated_clients():
                 before_batch(1, 1, interrupt),
             ],
         )
-    actual = run(**settings, callbacks=[CheckpointAndResume("clients", every_steps=1)])
+    actual = run(
+        **settings, callbacks=[CheckpointAndResume("clients", every_steps=1, restore_history=False)]
+    )
     assert actual.history.epoch == [1]
     assert distance(actual, run(build=two_layers)) < 1e-5
 
@@ -311,6 +313,10 @@ def test_an_unfinished_client_resumes_with_its_own_statistics():
         snapshot("whole", "part", after_steps=4 + 2),
     ]
     uninterrupted = train(federated(), **settings, callbacks=saving)
-    actual = train(federated(), **settings, callbacks=[CheckpointAndResume("part", every_steps=1)])
+    actual = train(
+        federated(),
+        **settings,
+        callbacks=[CheckpointAndResume("part", every_steps=1, restore_history=False)],
+    )
     assert actual.history.epoch == [1]
     assert distance(actual, uninterrupted) == 0

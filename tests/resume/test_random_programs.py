@@ -27,7 +27,7 @@ def train(strategy, program, folder):
     """Trains two epochs of shuffled arrays, without a seed, and keeps a checkpoint of each step."""
     with strategy.scope():
         model, behaviors = built(program)
-    checkpoint = CheckpointAndResume(folder, keep=99, every_steps=1, restore_history=True)
+    checkpoint = CheckpointAndResume(folder, keep=99, every_steps=1)
     steps = []
     counter = unsaved(on_train_batch_end=lambda batch, logs: steps.append(batch))
     x, y = X[: program.samples], Y[: program.samples]

@@ -212,7 +212,7 @@ def test_a_script_that_retries_after_an_error_resumes(tmp_path):
 
 def fit_with(folder, model=None, *, others=(), keep=2, **arguments):
     arguments = other_data() | {"epochs": 2, "verbose": 0} | arguments
-    callbacks = [CheckpointAndResume(folder, keep=keep), *others]
+    callbacks = [CheckpointAndResume(folder, keep=keep, restore_history=False), *others]
     return (model or model_of(sgd)).fit(**arguments, callbacks=callbacks).epoch
 
 

@@ -138,7 +138,9 @@ def test_a_host_is_lost_and_files_hold_the_whole_state():
         )
     )
     with strategy.scope():
-        model = train_accumulating("by Keras", [CheckpointAndResume("saved")])
+        model = train_accumulating(
+            "by Keras", [CheckpointAndResume("saved", restore_history=False)]
+        )
     assert model.history.epoch == [1]
     if strategy.is_chief:  # the other rank has exited
         assert_trained_as_in_one_process(model, "by Keras")

@@ -113,7 +113,9 @@ def test_losing_both_holders_is_an_error_and_a_job_that_is_not_elastic_resumes()
             "by Keras", [checkpoints, wait, killed_after(7 if strategy.rank < 2 else 99)]
         )
     with HierarchicalStrategy(communicator="local", elastic=False).scope():
-        model = train_accumulating("by Keras", [CheckpointAndResume("saved")], epochs=3)
+        model = train_accumulating(
+            "by Keras", [CheckpointAndResume("saved", restore_history=False)], epochs=3
+        )
     assert (model.history.epoch, model.distribute_strategy.num_replicas_in_sync) == ([1, 2], 2)
     assert_trained_as_in_one_process(model, "by Keras", epochs=3)
 

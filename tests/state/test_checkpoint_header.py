@@ -151,7 +151,7 @@ def test_fit_resumes_from_the_previous_checkpoint(tmp_path, caplog):
         model.compile("sgd", "mse")
 
     def fit():
-        callbacks = [CheckpointAndResume(tmp_path)]
+        callbacks = [CheckpointAndResume(tmp_path, restore_history=False)]
         return model.fit(*some_data(samples=12), epochs=2, verbose=0, callbacks=callbacks).epoch
 
     assert fit() == [0, 1]

@@ -423,7 +423,9 @@ def train(features, folder):
     strategy = strategy_of(features)
     for is_interrupted in [True, False] if features.checkpoints == "resumed" else [False]:
         fit_callbacks = (
-            [callbacks.CheckpointAndResume(folder, every_steps=2)] if features.checkpoints else []
+            [callbacks.CheckpointAndResume(folder, every_steps=2, restore_history=False)]
+            if features.checkpoints
+            else []
         )
         fit_callbacks += (
             [callbacks.RollbackOnDivergence(every_steps=2)] if features.rollback else []

@@ -47,7 +47,11 @@ def model_of(optimizer, strategy=None, dropout=False):
 
 
 def run(folder, epochs, *others, optimizer=sgd, data=None, strategy=None, settings=None, **kwargs):
-    """What one start of a script does: a new model, trained from whatever is in the folder."""
+    """What one start of a script does: a new model, trained from whatever is in the folder.
+
+    The history has only the epochs of this start, and so shows where it has resumed.
+    """
+    settings = {"restore_history": False} | (settings or {})
     model = model_of(optimizer, strategy, **kwargs)
     x = (
         data()
@@ -58,7 +62,7 @@ def run(folder, epochs, *others, optimizer=sgd, data=None, strategy=None, settin
         **x,
         epochs=epochs,
         verbose=0,
-        callbacks=[CheckpointAndResume(folder, **(settings or {})), *others],
+        callbacks=[CheckpointAndResume(folder, **settings), *others],
     )
     return model, history
 
