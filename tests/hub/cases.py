@@ -26,6 +26,7 @@ def distribute(features, **options):
 def fine_tune(build, data, features, epochs, **adam):
     """Returns the trained KerasHub model and its history."""
     keras.config.set_dtype_policy("mixed_bfloat16" if "bfloat16" in features else "float32")
+    history = {}
     for last in (epochs // 2, epochs) if "resumed" in features else (epochs,):
         keras.utils.set_random_seed(0)
         model = build()
@@ -48,6 +49,6 @@ def fine_tune(build, data, features, epochs, **adam):
             else []
         )
         fitted = model.fit(data(), epochs=last, callbacks=callbacks, shuffle=False, verbose=0)
-    history = fitted.history
+        history = {name: history.get(name, []) + values for name, values in fitted.history.items()}
     assert len(history["loss"]) == epochs
     return model.unpipelined() if "gpipe" in features else model, history

@@ -303,6 +303,101 @@ def test_a_flag_that_a_signal_handler_sets_does_not_stop_the_restart(tmp_path, i
     check_restart_after_signal(tmp_path, signal.SIGUSR2, STOPPER.format(install=install, flag=flag))
 
 
+SIGNALLED = {
+    "named_like_the_flag_of_the_model": """
+class Stop(keras.callbacks.Callback):
+    stop_training = False
+    def on_train_begin(self, logs=None):
+        signal.signal(number, self.request)
+    def request(self, *_):
+        self.stop_training = True
+    def on_epoch_end(self, epoch, logs=None):
+        self.model.stop_training = self.stop_training
+""",
+    "installed_in_each_epoch": """
+requested = False
+def request(*_):
+    global requested
+    requested = True
+class Stop(keras.callbacks.Callback):
+    def on_epoch_begin(self, *_):
+        signal.signal(number, request)
+    def on_train_begin(self, logs=None):
+        self.on_epoch_begin()
+    def on_epoch_end(self, epoch, logs=None):
+        self.model.stop_training = requested
+""",
+    "with_another_reason_to_stop": """
+class Stop(keras.callbacks.Callback):
+    stop = False
+    def on_train_begin(self, logs=None):
+        signal.signal(number, self.request)
+    def request(self, *_):
+        self.stop = True
+    def on_epoch_end(self, epoch, logs=None):
+        if logs["loss"] > 1e9:
+            self.stop = True
+        self.model.stop_training = self.stop
+""",
+    "as_the_number_of_the_signal": """
+received = None
+class Stop(keras.callbacks.Callback):
+    received = None
+    def on_train_begin(self, logs=None):
+        signal.signal(number, self.request)
+    def request(self, signum, frame):
+        global received
+        received = self.received = signum
+    def on_epoch_end(self, epoch, logs=None):
+        self.model.stop_training = bool(received or self.received)
+""",
+    "beside_the_flag_of_a_helper": """
+state = {"stop": False}
+def request(*_):
+    state["stop"] = True
+class Helper:
+    is_done = False
+    def update(self):
+        self.is_done = True
+helper = Helper()
+class Stop(keras.callbacks.Callback):
+    def on_train_begin(self, logs=None):
+        signal.signal(number, request)
+    def on_epoch_end(self, epoch, logs=None):
+        helper.update()
+        self.model.stop_training = state["stop"]
+""",
+}
+
+
+@pytest.mark.slow(except_for=["with_another_reason_to_stop"])
+@pytest.mark.parametrize("name", SIGNALLED)
+def test_a_request_to_stop_is_not_saved_however_it_is_kept(tmp_path, name):
+    check_restart_after_signal(tmp_path, signal.SIGUSR2, "import keras, signal" + SIGNALLED[name])
+
+
+def test_a_list_is_saved_though_a_signal_handler_could_replace_it(tmp_path):
+    source = """
+import keras, signal
+seen = []
+def reset(*_):
+    global seen
+    seen = []
+class Note(keras.callbacks.Callback):
+    def on_train_begin(self, logs=None):
+        signal.signal(signal.SIGUSR2, reset)
+    def on_epoch_end(self, epoch, logs=None):
+        seen.append(epoch)
+"""
+    previous = signal.getsignal(signal.SIGUSR2)
+    try:
+        run(tmp_path, 1, script_with(source).Note())
+        run(tmp_path, 2, (script := script_with(source)).Note())
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert script.seen == [0, 1]
+
+
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_a_flag_that_a_deferred_ctrl_c_sets_does_not_stop_the_restart():

@@ -30,7 +30,12 @@ from tfdist.state.attribute_parts import (
     takes_attributes,
     Unnamed,
 )
-from tfdist.state.callback_scopes import assigned_only_by_signals, attribute_identity, scopes_of
+from tfdist.state.callback_scopes import (
+    assigned_by_signals,
+    attribute_identity,
+    scopes_of,
+    Signalled,
+)
 
 LeftOut: TypeAlias = tuple[str, str, str, str]
 """What cannot be saved: the callback's class, "attribute" or "variable", its name and its type."""
@@ -53,15 +58,15 @@ class _Tracked(NotCopied):
     """The parts of a callback's attributes after `on_train_begin`, and which have changed since.
 
     `initial` holds each part's checksum, or the part itself if it has no checksum. `numbers` tracks
-    what the callback's functions keep elsewhere. `signalled` identifies the scopes that only
-    signal handlers assign: a flag there asks this process to stop, and not a restarted one.
+    what the callback's functions keep elsewhere. `signalled` identifies the scopes that signal
+    handlers may assign.
     """
 
     initial: dict[Path, tuple[int | None, object]] | None = None
     changed: set[Path] = dataclasses.field(default_factory=set)
     may_start_afresh: bool = False
     numbers: list[callback_numbers.Numbers] | None = None
-    signalled: frozenset[tuple[int, str]] = frozenset()
+    signalled: Signalled = dataclasses.field(default_factory=Signalled)
 
 
 class _CallbackInfo(Record):
@@ -126,7 +131,9 @@ def collect(callbacks: Sequence[keras.callbacks.Callback]) -> tuple[bytes, list[
                 (name, "attribute", _name(path), type(one).__name__) for path, one in others.items()
             ]
     left_out += _unsavable_variables(callbacks)
-    entries = [*states, (_NUMBERS, callback_numbers.collect(_numbers_of(callbacks)))]
+    is_stopping = any(map(_is_stopping, callbacks))
+    numbers = callback_numbers.collect(_numbers_of(callbacks), is_stopping=is_stopping)
+    entries = [*states, (_NUMBERS, numbers)]
     has_changes = any(changes for _, changes in entries)
     return dumps(entries, TENSOR_CODECS) if has_changes else b"", left_out
 
@@ -179,12 +186,10 @@ def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_
         tracked = _tracked(callback)
         if tracked.numbers is None:
             if signalled is None:
-                signalled = assigned_only_by_signals(callbacks)
+                signalled = assigned_by_signals(callbacks)
             tracked.signalled = signalled
             tracked.numbers = [
-                callback_numbers.Numbers(scope)
-                for scope in scopes_of(callback)
-                if not (scope.is_own and scope.identity in signalled)
+                callback_numbers.Numbers(scope, signalled) for scope in scopes_of(callback)
             ]
         numbers += tracked.numbers
     return numbers
@@ -237,9 +242,10 @@ def _changes(
     others = {}
     parts = parts_of(callback, callbacks)
     for path, part in parts.items():
-        if type(part.value) in callback_numbers.FLAGS:
-            if attribute_identity(parts.get(path[:-1], part).value, path[-1]) in tracked.signalled:
-                continue
+        if path and _is_from_signal(
+            callback, parts.get(path[:-1], part).value, path[-1], part.value
+        ):
+            continue
         checksum, value = tracked.initial.get(path, (None, None))
         is_same = part.value is value if part.checksum is None else part.checksum == checksum
         if is_same and path not in tracked.changed:
@@ -250,6 +256,25 @@ def _changes(
         else:
             others[path] = part.value
     return changes, others
+
+
+def _is_from_signal(
+    callback: keras.callbacks.Callback, owner: object, name: object, value: object
+) -> bool:
+    """Returns whether an attribute's value is a signal's request, which a restart must not obey.
+
+    A flag that a hook may assign too counts as one only while training stops.
+    """
+    if not issubclass(type(value), int | str | np.bool_):
+        return False
+    signalled = _tracked(callback).signalled
+    identity = attribute_identity(owner, name)
+    is_shared_flag = identity in signalled.shared and type(value) in callback_numbers.FLAGS
+    return identity in signalled.exclusive or (is_shared_flag and _is_stopping(callback))
+
+
+def _is_stopping(callback: keras.callbacks.Callback) -> bool:
+    return bool(getattr(getattr(callback, "model", None), "stop_training", False))
 
 
 def _can_restore(path: Path, part: Part, initial: Mapping[Path, tuple[int | None, object]]) -> bool:

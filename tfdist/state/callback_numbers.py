@@ -16,7 +16,7 @@ import numpy as np
 from tensorflow.python.framework.ops import EagerTensor
 
 from tfdist.state.attribute_parts import checksum_of, restore_in_place
-from tfdist.state.callback_scopes import add_scope, Scope
+from tfdist.state.callback_scopes import add_scope, Scope, Signalled
 
 Changes: TypeAlias = dict[object, tuple[bool, object]]
 """For each changed entry of a scope, whether it was assigned anew, and its value."""
@@ -41,8 +41,11 @@ class _Initial(NamedTuple):
 class Numbers:
     """Tracks the entries of one scope."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: Scope, signalled: Signalled) -> None:
+        if scope.is_own and scope.identity in signalled.exclusive:
+            scope = scope._replace(is_own=False, is_assignable=False)
         self.scope = scope
+        self._is_signalled = scope.identity in signalled.exclusive | signalled.shared
         self._changed: dict[object, bool] = {}  # whether each was assigned anew
         self._initial: dict[object, _Initial] = {}
         room: float = _MAX_NUMBERS
@@ -52,7 +55,7 @@ class Numbers:
             self._initial[key] = _Initial(value, checksum_of(value) if size <= room else None)
             room -= size if size <= room else 0
 
-    def changes(self) -> Changes:
+    def changes(self, *, is_stopping: bool) -> Changes:
         changes: Changes = {}
         room: float = _MAX_NUMBERS
         for key, value in self.scope.entries().items():
@@ -60,6 +63,8 @@ class Numbers:
             is_assigned = value is not initial.value
             if is_assigned and not self.scope.is_assignable:
                 continue  # by other code, such as the input or a signal handler
+            if is_stopping and self._is_signalled and type(value) in FLAGS:
+                continue
             is_changed = is_assigned or key in self._changed
             if not is_changed and initial.checksum is None:
                 continue
@@ -85,13 +90,13 @@ class Numbers:
 
     def has_changed_flag_of_object(self) -> bool:
         """Returns whether a method has changed a flag of its object, which is saved."""
-        return (
-            self.scope.is_own and self.scope.owner is not None and bool(self._type_of_change(FLAGS))
-        )
+        if not self.scope.is_own or self.scope.owner is None or self._is_signalled:
+            return False
+        return bool(self._type_of_change(FLAGS))
 
     def unsaved_type(self) -> str:
         """Returns the type of a changed string or flag that starts afresh, or else ""."""
-        if self.scope.is_own or not self.scope.is_assignable:
+        if self.scope.is_own or self._is_signalled or not self.scope.is_assignable:
             return ""
         return self._type_of_change((str, *FLAGS))
 
@@ -117,9 +122,11 @@ class Numbers:
                 _restore_within(present.get(key), value)
 
 
-def collect(scopes: Iterable[Numbers]) -> Saved:
-    """Returns what has changed."""
-    changes = {key: numbers.changes() for key, numbers in _by_key(scopes).items()}
+def collect(scopes: Iterable[Numbers], *, is_stopping: bool) -> Saved:
+    """Returns what has changed; with `is_stopping`, no flag that a signal handler may assign."""
+    changes = {
+        key: numbers.changes(is_stopping=is_stopping) for key, numbers in _by_key(scopes).items()
+    }
     return {key: entries for key, entries in changes.items() if entries}
 
 

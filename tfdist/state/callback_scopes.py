@@ -66,10 +66,20 @@ def scopes_of(callback: keras.callbacks.Callback) -> list[Scope]:
     return search.run()
 
 
-def assigned_only_by_signals(
-    callbacks: Iterable[keras.callbacks.Callback],
-) -> frozenset[tuple[int, str]]:
-    """Returns the identities of the scopes that a signal handler assigns, and no hook of training.
+class Signalled(NamedTuple):
+    """The identities of the scopes that a signal handler may assign.
+
+    Attributes:
+        exclusive: Those that no hook of training assigns.
+        shared: Those that such a hook may assign too.
+    """
+
+    exclusive: frozenset[tuple[int, str]] = frozenset()
+    shared: frozenset[tuple[int, str]] = frozenset()
+
+
+def assigned_by_signals(callbacks: Iterable[keras.callbacks.Callback]) -> Signalled:
+    """Returns the scopes that the installed signal handlers may assign.
 
     The hooks around training do not count, since they name a handler to install or remove it.
     """
@@ -77,8 +87,9 @@ def assigned_only_by_signals(
     wrapped = [getattr(handler, "__wrapped__", None) for handler in handlers]
     signalled = _assigned_by([*handlers, *wrapped])
     if not signalled:
-        return signalled
-    return signalled - _assigned_by(hook for one in callbacks for hook in _hooks_of_training(one))
+        return Signalled()
+    by_hooks = _assigned_by(hook for one in callbacks for hook in _hooks_of_training(one))
+    return Signalled(exclusive=signalled - by_hooks, shared=signalled & by_hooks)
 
 
 def _hooks_of_training(callback: keras.callbacks.Callback) -> list[object]:
