@@ -19,7 +19,13 @@ from tfdist._compat.variables import unwrap
 from tfdist.arguments import check_known, check_number
 from tfdist.callbacks._parts.control_callback import ControlCallback
 from tfdist.callbacks._parts.ema_weights import EmaWeights
-from tfdist.callbacks._parts.epoch_logs import EpochLogs, fill_history, plain_logs
+from tfdist.callbacks._parts.epoch_logs import (
+    EpochLogs,
+    epochs_of_fit,
+    fill_history,
+    plain_logs,
+    RestoreHistory,
+)
 from tfdist.callbacks._parts.frozen_weights import frozen_checksums
 from tfdist.callbacks._parts.input_order import InputOrder
 from tfdist.callbacks._parts.resumption import (
@@ -98,8 +104,8 @@ class CheckpointAndResume(ControlCallback):
         handle_signals: Whether SIGTERM and SIGUSR1 save a checkpoint and exit with code 75. With
             `False` they act as they do without this callback. Defaults to `True`.
         restore_history: Whether the `History` that `fit` returns includes the epochs of earlier
-            runs, from its `initial_epoch` on. With `False` it starts at the interrupted epoch, and
-            checkpoints hold no logged arrays. Defaults to `True`.
+            runs. With `False` it starts at the interrupted epoch. Defaults to `"auto"`, which is
+            like `True`, but restores a logged array of more than 4,096 elements as `None`.
         incremental: Whether checkpoints share files named `frozen.*`, so that frozen weights are
             stored once in any run and storage. A copy of a checkpoint then needs those files.
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
@@ -144,7 +150,7 @@ class CheckpointAndResume(ControlCallback):
         *,
         background: bool = True,
         handle_signals: bool = True,
-        restore_history: bool = True,
+        restore_history: RestoreHistory = "auto",
         incremental: bool = False,
         allow_changes: bool = False,
         exclude: Sequence[object] = (),
@@ -166,6 +172,7 @@ class CheckpointAndResume(ControlCallback):
         self.every_steps = every_steps
         check_known("background", background, (True, False))
         check_known("handle_signals", handle_signals, (True, False))
+        check_known("restore_history", restore_history, ("auto", True, False))
         check_known("incremental", incremental, (True, False))
         check_known("allow_changes", allow_changes, (True, False))
         self.allow_changes = allow_changes
@@ -175,7 +182,7 @@ class CheckpointAndResume(ControlCallback):
         self.restore_history = restore_history
         self.incremental = incremental
         self._history: list[EpochLogs] = []
-        self._epochs_of_fit = range(0)
+        self._has_later_fit = False
         self._after_others: keras.callbacks.Callback | None = None
         self._ema: EmaWeights | None = None
         self._has_stopped_within_epoch = False
@@ -272,7 +279,7 @@ class CheckpointAndResume(ControlCallback):
         if not self.allow_changes:
             from_chief(runner.group, check_run)
         identity.begin(checkpoint.about)
-        self._epochs_of_fit = identity.epochs_of_fit(checkpoint.about)
+        self._has_later_fit = identity.may_be_of_later_fit(checkpoint.about)
         self._resumed = Resumption(
             self.model, checkpoint, shuffles, order, allows_changes=self.allow_changes
         )
@@ -474,9 +481,10 @@ class CheckpointAndResume(ControlCallback):
 
     def _after_epoch(self, epoch: int, logs: dict[str, float], shuffles: ShuffleState) -> None:
         shuffles.record(epoch + 1)
-        # Arrays, such as confusion matrices, can outgrow the weights, so store none in vain.
-        saved_logs = plain_logs(logs or {}, keeps_arrays=self.restore_history)
-        self._history.append({"epoch": epoch, "logs": saved_logs})
+        saved_logs = plain_logs(logs or {}, self.restore_history)
+        self._history.append(
+            EpochLogs(epoch=epoch, logs=saved_logs, initial_epoch=_initial_epoch())
+        )
         if self._ema is not None:
             self._ema.keep_weights()
 
@@ -507,10 +515,16 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:
-                epochs = [entry for entry in self._history if entry["epoch"] in self._epochs_of_fit]
-                for history in callbacks_of(keras.callbacks.History):
-                    fill_history(history, epochs)
+                self._fill_histories()
         shuffles.record(first_epoch())
+
+    def _fill_histories(self) -> None:
+        epochs = running_fit().arguments["epochs"]
+        own = epochs_of_fit(
+            self._history, _initial_epoch(), epochs, has_later_fit=self._has_later_fit
+        )
+        for history in callbacks_of(keras.callbacks.History):
+            fill_history(history, own)
 
     def _end_resumption(self, batch: int = 0, logs: object = None) -> None:
         if self._resumed is not None:
@@ -612,6 +626,11 @@ class CheckpointAndResume(ControlCallback):
                     must_be_finite=weight.trainable and weight.dtype.is_floating
                 )
             self._write(waits=True, overrides=overrides)
+
+
+def _initial_epoch() -> int:
+    """Returns the script's argument to `fit`, whichever epoch a checkpoint resumes at."""
+    return int(running_fit().arguments.get("initial_epoch") or 0)
 
 
 def _grace_period_s() -> float:

@@ -102,7 +102,6 @@ class Resumption:
         # The batch size is read before the first epoch, so restore the callbacks now. That epoch
         # restores them again, since `on_train_begin` resets other callbacks.
         self.restore_callbacks()
-        self._has_final_weights = "last0" in checkpoint.shapes
         self._final_weights: Snapshot = []
         if self.is_over:
             self._load_final_weights(checkpoint)
@@ -124,7 +123,7 @@ class Resumption:
         for swap in ema_swaps():
             if swap._ema_weights_in_model and self.position.epoch >= self._epochs:
                 swap._finalize_ema_values()
-        if not self._has_final_weights:
+        if "last0" not in checkpoint.shapes:
             return
 
         # These are the weights that a callback, such as `EarlyStopping`, set in `on_train_end`.
@@ -179,8 +178,8 @@ class Resumption:
         script.restore_callbacks(self._state.get(ATTRIBUTES))
         if self.position.step:
             self._values += self._runner.state.snapshot(script.variables)
-        if self.is_over and not self._has_final_weights:
-            # The run may have been preempted before `EarlyStopping` restored its best weights.
+        if self.is_over:
+            # No epoch will restore them, and `on_train_end` and the script read their state.
             self.restore_callbacks()
         for ramp in callbacks_of(BatchSizeRamp):
             ramp._prepare_epoch(self.position.epoch)  # it may have begun before the load

@@ -168,7 +168,7 @@ class RunIdentity:
             _selected(settings, names if compares_model else ())
             for settings in (saved, self._fit.settings)
         )
-        if self._may_be_of_later_fit(about):  # that has begun with the rates that this one left
+        if self.may_be_of_later_fit(about):  # that has begun with the rates that this one left
             then, now = (cast(About, without_rates(settings)) for settings in (then, now))
         else:
             saved_size = (
@@ -224,21 +224,13 @@ class RunIdentity:
                     changes=changes({"learning_rate": before}, {"learning_rate": rate}),
                 )
 
-    def _may_be_of_later_fit(self, about: About) -> bool:
+    def may_be_of_later_fit(self, about: About) -> bool:
         """Returns whether the checkpoint may be from a later `fit` of the same script.
 
         That `fit` would have more epochs than this one, and may have other arguments.
         """
         is_first_fit = about.get("run", {}).get("is_first_fit")
         return _place_of(about) > (self._fit.epochs, 0) and not is_first_fit
-
-    def epochs_of_fit(self, about: About) -> range:
-        """Returns which epochs of a checkpoint are this `fit`'s, in a script with several."""
-        end = self._fit.epochs
-        if not self._may_be_of_later_fit(about):
-            # A script that has lowered `epochs` still gets the weights of the last saved epoch.
-            end = max(end, about["place"]["epoch"])
-        return range(self._call.arguments.get("initial_epoch") or 0, end)
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""

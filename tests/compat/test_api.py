@@ -14,7 +14,7 @@ from tfdist.cli.app import app
 REMOVED_MODULE = "tfdist.collectives."
 CHANGES = {
     "tfdist.callbacks.BatchSizeRamp: the default of mode was 'data' and is 'auto'",
-    "tfdist.callbacks.CheckpointAndResume: the default of restore_history was False and is True",
+    "tfdist.callbacks.CheckpointAndResume: the default of restore_history was False and is 'auto'",
     "tfdist.callbacks.OptimizerHandover: center is missing",
     "tfdist.callbacks.OptimizerHandover: period is missing",
     "tfdist.callbacks.OptimizerHandover: interval is missing",

@@ -44,7 +44,11 @@ def fine_tune(build, data, features, epochs, **adam):
             jit_compile="xla" in features,
         )
         callbacks = (
-            [tfdist.callbacks.CheckpointAndResume("run", every_epochs=epochs // 2)]
+            [
+                tfdist.callbacks.CheckpointAndResume(
+                    "run", every_epochs=epochs // 2, restore_history=False
+                )
+            ]
             if "resumed" in features
             else []
         )

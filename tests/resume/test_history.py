@@ -3,13 +3,16 @@
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
-from tests.support.callbacks.checkpoint_and_resume import sgd, Stop
+from tests.support.callbacks.checkpoint_and_resume import model_of, sgd, Stop
+from tests.support.errors import refused
 from tests.support.references import plain_reference
 from tests.support.restarts import in_one_process
 from tests.support.training import mlp, some_data
 from tfdist import HierarchicalStrategy
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import InvalidArgumentError
 
 PHASES = ((0, 2), (2, 4))
 
@@ -64,3 +67,65 @@ def test_the_history_ends_with_the_epoch_whose_weights_are_loaded(tmp_path):
     start(tmp_path, [(0, 3)])
     (history,) = start(tmp_path, [(0, 2)])
     assert history["epoch"] == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_a_fit_that_stopped_early_does_not_get_the_epochs_of_the_next(tmp_path):
+    @in_one_process()
+    def script():
+        model = model_of(sgd)
+
+        def fit(*others, **arguments):
+            callbacks = [CheckpointAndResume(tmp_path), *others]
+            return model.fit(*some_data(), verbose=0, callbacks=callbacks, **arguments).epoch
+
+        first = fit(keras.callbacks.EarlyStopping("loss", min_delta=99, patience=1), epochs=4)
+        return first, fit(initial_epoch=len(first), epochs=5)
+
+    assert script() == script() == ([0, 1], [2, 3, 4])
+
+
+@pytest.mark.every_stack(only=["stopped"])
+@pytest.mark.slow(except_for=["stopped"])
+@pytest.mark.parametrize("patience", [1, 9], ids=["stopped", "completed"])
+def test_a_finished_run_keeps_the_results_of_early_stopping(tmp_path, patience):
+    def script():
+        model = model_of(sgd)
+        scores = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda epoch, logs: logs.update(score=abs(epoch - 1) + 0.5)
+        )
+        stopping = keras.callbacks.EarlyStopping(
+            "score", patience=patience, mode="min", restore_best_weights=True
+        )
+        callbacks = [CheckpointAndResume(tmp_path), scores, stopping]
+        model.fit(*some_data(), epochs=4, verbose=0, callbacks=callbacks)
+        assert (stopping.best, stopping.best_epoch) == (0.5, 1)
+        return stopping.stopped_epoch, stopping.best_weights, model.get_weights()
+
+    np.testing.assert_equal(script(), script())
+
+
+@pytest.mark.slow(except_for=["default"])
+@pytest.mark.parametrize("options", [{}, {"restore_history": True}], ids=["default", "True"])
+def test_logged_values_come_back_but_large_arrays_only_on_request(tmp_path, options):
+    values = {
+        "bfloat16": tf.constant(0.5, tf.bfloat16),
+        "longdouble": np.ones(2, np.longdouble),
+        "small": np.eye(64),
+        "large": np.eye(65),
+    }
+
+    class Log(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None):
+            logs.update(values)
+
+    for _ in range(2):
+        callbacks = [CheckpointAndResume(tmp_path, **options), Log()]
+        history = model_of(sgd).fit(*some_data(), verbose=0, callbacks=callbacks).history
+    expected = values | {"bfloat16": 0.5} | ({} if options else {"large": None})
+    np.testing.assert_equal({name: history[name][0] for name in values}, expected)
+
+
+def test_an_unknown_setting_is_refused():
+    with refused(InvalidArgumentError, restore_history="all"):
+        CheckpointAndResume("run", restore_history="all")

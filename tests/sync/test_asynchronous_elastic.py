@@ -102,5 +102,7 @@ def test_the_job_ends_without_rank_0_and_resumes_from_its_checkpoint():
     assert caught.value.code == TOO_FEW
 
     alone = linear_model(tfdist.HierarchicalStrategy(communicator="local", elastic=False), SGD)
-    assert len(fit(alone, [CheckpointAndResume(folder)], epochs=3)["loss"]) == 2
+    assert (
+        len(fit(alone, [CheckpointAndResume(folder, restore_history=False)], epochs=3)["loss"]) == 2
+    )
     assert int(alone.optimizer.iterations.numpy()) == 3 * STEPS

@@ -53,12 +53,10 @@ def test_a_slow_rank_takes_fewer_batches_and_a_checkpoint_has_the_state_of_the_s
     folder = pathlib.Path(strategy.broadcast_object(str(pathlib.Path.cwd())))
     record = Record()
     report = TrainingReport(folder / "report")
-    history = {"loss": [], "samples": []}
     for epochs in (1, 2):
         model = linear_model(strategy, SGD)
         slow = after_batch(2, lambda: time.sleep(2 * strategy.rank))
-        logs = fit(model, [CheckpointAndResume(folder / "saved"), record, slow, report], epochs)
-        history = {name: values + logs[name] for name, values in history.items()}
+        history = fit(model, [CheckpointAndResume(folder / "saved"), record, slow, report], epochs)
 
     if strategy.is_chief:
         assert_matches_twin(model, history, record, momentum_sgd())
