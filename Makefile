@@ -101,9 +101,11 @@ clean: ## Remove all environments and all results
 test-current: .venv/dev
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "$(FAST)"
 
-# The same tests on another Python, which is found or fetched. BRIEF leaves out those that `test-addons` runs on 3.11.
+# The same tests on another Python, which is found or fetched. BRIEF keeps the tests of code that depends on
+# Python's version, through frames, bytecode, signals or finalizers, and leaves out those that `test-addons` runs on 3.11.
+PYTHON_TESTS = tests/compat tests/everyday tests/preemption tests/resume tests/test_user_code.py
 test-python: .venv-py$(VERSION)/ready
-	$(ALLOCATOR) .venv-py$(VERSION)/bin/$(PYTEST) -m "$(FAST) $(if $(BRIEF),and not every_stack)"
+	$(ALLOCATOR) .venv-py$(VERSION)/bin/$(PYTEST) $(if $(BRIEF),$(PYTHON_TESTS) -m "$(FAST) and not every_stack",-m "$(FAST)")
 
 test-horovod: .venv/tested
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "horovod $(if $(BRIEF),and (smoke or not slow))"
