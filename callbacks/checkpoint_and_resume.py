@@ -474,7 +474,7 @@ class CheckpointAndResume(ControlCallback):
             on_train_begin=lambda logs: self._before_first_epoch(shuffles),
             on_train_batch_end=self._end_resumption,
             on_epoch_end=lambda epoch, logs: self._after_epoch(epoch, logs, shuffles),
-            on_train_end=self._save_final_weights,
+            on_train_end=self._after_training,
         )
         HelperInfo.owner.put(self._after_others, self)
         callbacks.append(self._after_others)
@@ -605,7 +605,12 @@ class CheckpointAndResume(ControlCallback):
     def _weights(self) -> list[Shard]:
         return [shard_of(unwrap(weight), self._runner().group) for weight in self.model.weights]
 
-    def _save_final_weights(self, logs: object = None) -> None:
+    def _after_training(self, logs: object = None) -> None:
+        if self._resumed is not None:
+            self._resumed.after_train_end()
+        self._save_final_weights()
+
+    def _save_final_weights(self) -> None:
         """Saves the weights that `EarlyStopping` has restored, so that a rerun ends with them."""
         saved = self._final_weights
         self._final_weights = []

@@ -102,6 +102,7 @@ class Resumption:
         # The batch size is read before the first epoch, so restore the callbacks now. That epoch
         # restores them again, since `on_train_begin` resets other callbacks.
         self.restore_callbacks()
+        self._has_final_weights = "last0" in checkpoint.shapes
         self._final_weights: Snapshot = []
         if self.is_over:
             self._load_final_weights(checkpoint)
@@ -123,7 +124,7 @@ class Resumption:
         for swap in ema_swaps():
             if swap._ema_weights_in_model and self.position.epoch >= self._epochs:
                 swap._finalize_ema_values()
-        if "last0" not in checkpoint.shapes:
+        if not self._has_final_weights:
             return
 
         # These are the weights that a callback, such as `EarlyStopping`, set in `on_train_end`.
@@ -157,6 +158,21 @@ class Resumption:
         callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))
         if self._script is not None:
             self._script.restore_callbacks(self._state.get(ATTRIBUTES))
+        self._restore_best_weights()
+
+    def after_train_end(self) -> None:
+        """Restores what `on_train_begin` has reset, such as `EarlyStopping.best_epoch`.
+
+        With that state, `on_train_end` would have changed a finished run's final weights again.
+        tfdist's own callbacks are left alone, since that hook readies them for the next `fit`.
+        """
+        if not (self.is_over and self._has_final_weights):
+            return
+        others = [callback for callback in fit_callbacks() if not _is_from_tfdist(callback)]
+        callback_states.restore(others, copy.deepcopy(self._about["callbacks"]))
+        self._restore_best_weights()
+
+    def _restore_best_weights(self) -> None:
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
             if not stopping.restore_best_weights:
                 continue
@@ -178,8 +194,8 @@ class Resumption:
         script.restore_callbacks(self._state.get(ATTRIBUTES))
         if self.position.step:
             self._values += self._runner.state.snapshot(script.variables)
-        if self.is_over:
-            # No epoch will restore them, and `on_train_end` and the script read their state.
+        if self.is_over and not self._has_final_weights:
+            # The run may have been preempted before `EarlyStopping` restored its best weights.
             self.restore_callbacks()
         for ramp in callbacks_of(BatchSizeRamp):
             ramp._prepare_epoch(self.position.epoch)  # it may have begun before the load
@@ -324,6 +340,10 @@ def check_other_disks(storage: Storage, group: ProcessGroup) -> None:
 def is_over(about: About) -> bool:
     """Returns whether a checkpoint leaves the running `fit` nothing to train."""
     return _is_stopped(about) or about["place"]["epoch"] >= running_fit().arguments["epochs"]
+
+
+def _is_from_tfdist(callback: keras.callbacks.Callback) -> bool:
+    return any(cls.__module__.startswith("tfdist.") for cls in type(callback).__mro__)
 
 
 def _is_stopped(about: About) -> bool:

@@ -376,6 +376,14 @@ def test_a_request_to_stop_is_not_saved_however_it_is_kept(tmp_path, name):
     check_restart_after_signal(tmp_path, signal.SIGUSR2, "import keras, signal" + SIGNALLED[name])
 
 
+@pytest.fixture
+def restored_handler():
+    previous = signal.getsignal(signal.SIGUSR2)
+    yield
+    signal.signal(signal.SIGUSR2, previous)
+
+
+@pytest.mark.usefixtures("restored_handler")
 def test_a_list_is_saved_though_a_signal_handler_could_replace_it(tmp_path):
     source = """
 import keras, signal
@@ -389,13 +397,46 @@ class Note(keras.callbacks.Callback):
     def on_epoch_end(self, epoch, logs=None):
         seen.append(epoch)
 """
-    previous = signal.getsignal(signal.SIGUSR2)
-    try:
-        run(tmp_path, 1, script_with(source).Note())
-        run(tmp_path, 2, (script := script_with(source)).Note())
-    finally:
-        signal.signal(signal.SIGUSR2, previous)
+    run(tmp_path, 1, script_with(source).Note())
+    run(tmp_path, 2, (script := script_with(source)).Note())
     assert script.seen == [0, 1]
+
+
+@pytest.mark.usefixtures("restored_handler")
+def test_counters_that_a_signal_handler_raises_are_saved(tmp_path):
+    source = """
+import keras, signal
+drops = 0
+class Drop(keras.callbacks.Callback):
+    drops = 0
+    def on_train_begin(self, logs=None):
+        signal.signal(signal.SIGUSR2, self.drop)
+    def drop(self, *_):
+        global drops
+        drops += 1
+        self.drops += 1
+    def on_epoch_end(self, epoch, logs=None):
+        signal.raise_signal(signal.SIGUSR2)
+"""
+    run(tmp_path, 1, script_with(source).Drop())
+    script = script_with(source)
+    run(tmp_path, 2, callback := script.Drop())
+    assert script.drops == callback.drops == 2
+
+
+@pytest.mark.usefixtures("restored_handler")
+def test_a_lost_string_is_refused_though_a_signal_handler_reads_its_dictionary(tmp_path):
+    script = script_with("""
+import signal
+config = {"phase": "coarse"}
+signal.signal(signal.SIGUSR2, lambda *_: print(config))
+class Switch:
+    is_applied = False
+    def update(self, epoch, logs):
+        config["phase"], self.is_applied = "fine", True
+""")
+    with pytest.raises(UnsupportedError, match=r"(?s)exclude=.*config\[\]"):
+        run(tmp_path, 2, keras.callbacks.LambdaCallback(on_epoch_end=script.Switch().update))
 
 
 @pytest.mark.slow
@@ -405,6 +446,7 @@ def test_a_flag_that_a_deferred_ctrl_c_sets_does_not_stop_the_restart():
     check_restart_after_signal("run", signal.SIGINT, source, tfdist.HierarchicalStrategy())
 
 
+@pytest.mark.usefixtures("restored_handler")
 def test_a_flag_that_a_hook_sets_is_saved_though_a_signal_handler_could_set_it(tmp_path):
     source = """
 import keras, signal
@@ -419,12 +461,8 @@ class Drop(keras.callbacks.Callback):
         if not self.has_dropped:
             self.drop()
 """
-    previous = signal.getsignal(signal.SIGUSR2)
-    try:
-        run(tmp_path, 1, script_with(source).Drop())
-        run(tmp_path, 2, callback := script_with(source).Drop())
-    finally:
-        signal.signal(signal.SIGUSR2, previous)
+    run(tmp_path, 1, script_with(source).Drop())
+    run(tmp_path, 2, callback := script_with(source).Drop())
     assert callback.drops == 1
 
 

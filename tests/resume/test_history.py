@@ -105,6 +105,44 @@ def test_a_finished_run_keeps_the_results_of_early_stopping(tmp_path, patience):
     np.testing.assert_equal(script(), script())
 
 
+class Shrink(keras.callbacks.Callback):
+    """Divides the final weights by the number of epochs that it has counted."""
+
+    epochs = 0
+
+    def on_train_begin(self, logs=None):
+        self.epochs = 0
+
+    def on_epoch_end(self, epoch, logs=None):
+        self.epochs += 1
+
+    def on_train_end(self, logs=None):
+        if self.epochs:
+            self.model.set_weights([weight / self.epochs for weight in self.model.get_weights()])
+
+    def get_state(self):
+        return {"epochs": self.epochs}
+
+    def set_state(self, state):
+        self.epochs = state["epochs"]
+
+
+@pytest.mark.slow(except_for=["alone"])
+@pytest.mark.parametrize("is_excluded", [False, True], ids=["alone", "after_early_stopping"])
+def test_a_finished_run_does_not_change_its_final_weights_again(tmp_path, is_excluded):
+    def script():
+        model, shrink = model_of(sgd), Shrink()
+        others = [shrink]
+        if is_excluded:
+            others.insert(0, keras.callbacks.EarlyStopping("loss", 0, 9, restore_best_weights=True))
+        checkpoint = CheckpointAndResume(tmp_path, exclude=[shrink] if is_excluded else [])
+        model.fit(*some_data(), epochs=2, verbose=0, callbacks=[checkpoint, *others])
+        assert is_excluded or shrink.epochs == 2
+        return model.get_weights()
+
+    np.testing.assert_equal(script(), script())
+
+
 @pytest.mark.slow(except_for=["default"])
 @pytest.mark.parametrize("options", [{}, {"restore_history": True}], ids=["default", "True"])
 def test_logged_values_come_back_but_large_arrays_only_on_request(tmp_path, options):

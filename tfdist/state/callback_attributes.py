@@ -240,12 +240,13 @@ def _changes(
         return {}, {}
     changes = {}
     others = {}
+    is_stopping = _is_stopping(callback)
     parts = parts_of(callback, callbacks)
     for path, part in parts.items():
-        if path and _is_from_signal(
-            callback, parts.get(path[:-1], part).value, path[-1], part.value
-        ):
-            continue
+        if path:
+            identity = attribute_identity(parts.get(path[:-1], part).value, path[-1])
+            if tracked.signalled.is_request(identity, part.value, is_stopping=is_stopping):
+                continue
         checksum, value = tracked.initial.get(path, (None, None))
         is_same = part.value is value if part.checksum is None else part.checksum == checksum
         if is_same and path not in tracked.changed:
@@ -256,21 +257,6 @@ def _changes(
         else:
             others[path] = part.value
     return changes, others
-
-
-def _is_from_signal(
-    callback: keras.callbacks.Callback, owner: object, name: object, value: object
-) -> bool:
-    """Returns whether an attribute's value is a signal's request, which a restart must not obey.
-
-    A flag that a hook may assign too counts as one only while training stops.
-    """
-    if not issubclass(type(value), int | str | np.bool_):
-        return False
-    signalled = _tracked(callback).signalled
-    identity = attribute_identity(owner, name)
-    is_shared_flag = identity in signalled.shared and type(value) in callback_numbers.FLAGS
-    return identity in signalled.exclusive or (is_shared_flag and _is_stopping(callback))
 
 
 def _is_stopping(callback: keras.callbacks.Callback) -> bool:

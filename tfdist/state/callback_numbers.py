@@ -16,7 +16,7 @@ import numpy as np
 from tensorflow.python.framework.ops import EagerTensor
 
 from tfdist.state.attribute_parts import checksum_of, restore_in_place
-from tfdist.state.callback_scopes import add_scope, Scope, Signalled
+from tfdist.state.callback_scopes import add_scope, FLAGS, Scope, Signalled
 
 Changes: TypeAlias = dict[object, tuple[bool, object]]
 """For each changed entry of a scope, whether it was assigned anew, and its value."""
@@ -28,7 +28,6 @@ Saved: TypeAlias = dict[tuple[str, int], Changes]
 _MAX_NUMBERS = 65_536
 _MAX_DEPTH = 8
 _SEQUENCES = (list, tuple, collections.deque)
-FLAGS = (bool, np.bool_)
 
 
 class _Initial(NamedTuple):
@@ -42,10 +41,10 @@ class Numbers:
     """Tracks the entries of one scope."""
 
     def __init__(self, scope: Scope, signalled: Signalled) -> None:
-        if scope.is_own and scope.identity in signalled.exclusive:
-            scope = scope._replace(is_own=False, is_assignable=False)
-        self.scope = scope
-        self._is_signalled = scope.identity in signalled.exclusive | signalled.shared
+        self._signalled = signalled
+        self._is_only_signalled = scope.identity in signalled.exclusive
+        self._is_also_signalled = scope.identity in signalled.shared
+        self.scope = scope._replace(is_own=scope.is_own and not self._is_only_signalled)
         self._changed: dict[object, bool] = {}  # whether each was assigned anew
         self._initial: dict[object, _Initial] = {}
         room: float = _MAX_NUMBERS
@@ -63,7 +62,7 @@ class Numbers:
             is_assigned = value is not initial.value
             if is_assigned and not self.scope.is_assignable:
                 continue  # by other code, such as the input or a signal handler
-            if is_stopping and self._is_signalled and type(value) in FLAGS:
+            if self._signalled.is_request(self.scope.identity, value, is_stopping=is_stopping):
                 continue
             is_changed = is_assigned or key in self._changed
             if not is_changed and initial.checksum is None:
@@ -90,15 +89,15 @@ class Numbers:
 
     def has_changed_flag_of_object(self) -> bool:
         """Returns whether a method has changed a flag of its object, which is saved."""
-        if not self.scope.is_own or self.scope.owner is None or self._is_signalled:
+        if not self.scope.is_own or self.scope.owner is None or self._is_also_signalled:
             return False
         return bool(self._type_of_change(FLAGS))
 
     def unsaved_type(self) -> str:
         """Returns the type of a changed string or flag that starts afresh, or else ""."""
-        if self.scope.is_own or self._is_signalled or not self.scope.is_assignable:
+        if self.scope.is_own or self._is_only_signalled or not self.scope.is_assignable:
             return ""
-        return self._type_of_change((str, *FLAGS))
+        return self._type_of_change((str,) if self._is_also_signalled else (str, *FLAGS))
 
     def _type_of_change(self, kinds: tuple[type, ...]) -> str:
         for key, value in self.scope.entries().items():
@@ -123,7 +122,7 @@ class Numbers:
 
 
 def collect(scopes: Iterable[Numbers], *, is_stopping: bool) -> Saved:
-    """Returns what has changed; with `is_stopping`, no flag that a signal handler may assign."""
+    """Returns what has changed, except for a signal's request to stop."""
     changes = {
         key: numbers.changes(is_stopping=is_stopping) for key, numbers in _by_key(scopes).items()
     }

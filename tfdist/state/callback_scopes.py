@@ -17,11 +17,14 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, TypeGuard
 
+import numpy as np
+
 from tfdist._compat.keras_version import keras
 from tfdist.state.function_names import Names, names_of
 from tfdist.state.outside.paths import is_script_code
 
 _MAX_KEYS = 1024  # a larger dictionary is data, such as a vocabulary
+FLAGS = (bool, np.bool_)
 
 
 class Scope(NamedTuple):
@@ -76,6 +79,16 @@ class Signalled(NamedTuple):
 
     exclusive: frozenset[tuple[int, str]] = frozenset()
     shared: frozenset[tuple[int, str]] = frozenset()
+
+    def is_request(self, identity: tuple[int, object], value: object, *, is_stopping: bool) -> bool:
+        """Returns whether a value is a signal's request to stop, which a restart must not obey.
+
+        A flag that a hook may assign too, and a number or string such as the signal's, may also be
+        state of the training. They count as a request only while training stops.
+        """
+        if type(value) in FLAGS:
+            return identity in self.exclusive or (is_stopping and identity in self.shared)
+        return is_stopping and identity in self.exclusive and issubclass(type(value), int | str)
 
 
 def assigned_by_signals(callbacks: Iterable[keras.callbacks.Callback]) -> Signalled:
