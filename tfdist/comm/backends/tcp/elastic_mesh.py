@@ -113,7 +113,7 @@ class ElasticMesh(SocketMesh):
                 connection,
                 TCP_USER_TIMEOUT=2000 * third_s,
                 TCP_KEEPIDLE=third_s,
-                TCP_KEEPINTVL=third_s,
+                TCP_KEEPINTVL=1,  # several probes, so that one lost packet evicts no rank
             )
             if self._alarm is not None:
                 self._alarm.register(connection, select.EPOLLIN)
