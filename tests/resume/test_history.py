@@ -128,16 +128,17 @@ class Shrink(keras.callbacks.Callback):
 
 
 @pytest.mark.slow(except_for=["alone"])
-@pytest.mark.parametrize("is_excluded", [False, True], ids=["alone", "after_early_stopping"])
-def test_a_finished_run_does_not_change_its_final_weights_again(tmp_path, is_excluded):
+@pytest.mark.parametrize("starts_afresh", [False, True], ids=["alone", "after_early_stopping"])
+def test_a_finished_run_does_not_change_its_final_weights_again(tmp_path, starts_afresh):
     def script():
         model, shrink = model_of(sgd), Shrink()
         others = [shrink]
-        if is_excluded:
+        if starts_afresh:
+            shrink.get_state, shrink.set_state = dict, lambda state: None
             others.insert(0, keras.callbacks.EarlyStopping("loss", 0, 9, restore_best_weights=True))
-        checkpoint = CheckpointAndResume(tmp_path, exclude=[shrink] if is_excluded else [])
-        model.fit(*some_data(), epochs=2, verbose=0, callbacks=[checkpoint, *others])
-        assert is_excluded or shrink.epochs == 2
+        callbacks = [CheckpointAndResume(tmp_path), *others]
+        model.fit(*some_data(), epochs=2, verbose=0, callbacks=callbacks)
+        assert starts_afresh or shrink.epochs == 2
         return model.get_weights()
 
     np.testing.assert_equal(script(), script())
