@@ -47,7 +47,8 @@ def main() -> None:
     )
     _, accuracy = model.evaluate(*test, verbose=0)
     if strategy.is_chief:
-        plot(history.history, options)
+        if history.epoch:  # a checkpoint need not hold a history
+            plot(history.history, options)
         print(f"test accuracy: {accuracy:.4f}")
 
 
