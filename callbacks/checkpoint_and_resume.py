@@ -37,7 +37,7 @@ from tfdist.callbacks._parts.resumption import (
     Resumption,
 )
 from tfdist.callbacks._parts.run_identity import RunIdentity
-from tfdist.callbacks._parts.script_state import checked_exclusions, ScriptState
+from tfdist.callbacks._parts.script_state import checked_exclusions, ids_of_excluded, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules, share_rules
 from tfdist.elastic.join import JoinCallback
@@ -281,7 +281,12 @@ class CheckpointAndResume(ControlCallback):
         identity.begin(checkpoint.about)
         self._has_later_fit = identity.may_be_of_later_fit(checkpoint.about)
         self._resumed = Resumption(
-            self.model, checkpoint, shuffles, order, allows_changes=self.allow_changes
+            self.model,
+            checkpoint,
+            shuffles,
+            order,
+            allows_changes=self.allow_changes,
+            excluded_ids=ids_of_excluded(self._excluded),
         )
         self._resumed.report(directory, name, self._script)
         self._saved = self._resumed.position.epoch
@@ -556,7 +561,7 @@ class CheckpointAndResume(ControlCallback):
             "input_seed": get_input_seed(),
             "shuffles": self._shuffles.get_state(position.epoch) if self._shuffles else {},
             "torch": running_fit().epochs.torch_input.get_state(),
-            "callbacks": callback_states.collect(fit_callbacks()),
+            "callbacks": callback_states.collect(fit_callbacks(), ids_of_excluded(self._excluded)),
             "stopped": any(
                 getattr(stopping, "stopped_epoch", 0) > 0
                 for stopping in callbacks_of(keras.callbacks.EarlyStopping)
@@ -575,7 +580,8 @@ class CheckpointAndResume(ControlCallback):
         drain(self.model)
 
         def prepare() -> None:
-            state = runner.state.state_dict(self.model) | best_weights(runner.group)
+            state = runner.state.state_dict(self.model)
+            state |= best_weights(runner.group, ids_of_excluded(self._excluded))
             if overrides:
                 state.update(overrides)
             if self._ema is not None:

@@ -7,7 +7,7 @@ import copy
 import itertools
 import logging
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 import numpy as np
 
@@ -65,11 +65,13 @@ class Resumption:
         order: InputOrder,
         *,
         allows_changes: bool,
+        excluded_ids: Container[int],
     ) -> None:
         self._checkpoint: Checkpoint | None = checkpoint  # until the script's own state is loaded
         self._script: ScriptState | None = None
         self._order = order
         self._allows_changes = allows_changes
+        self._excluded_ids = excluded_ids
         self._shuffles = shuffles
         self._counts = checkpoint.about.get("shuffles", {})
         self._model = model
@@ -154,8 +156,7 @@ class Resumption:
 
     def restore_callbacks(self) -> None:
         """Restores the state of all callbacks, including the best weights of `EarlyStopping`."""
-        # Copy the state, since a callback may modify it.
-        callback_states.restore(fit_callbacks(), copy.deepcopy(self._about["callbacks"]))
+        self._restore_states(fit_callbacks())
         if self._script is not None:
             self._script.restore_callbacks(self._state.get(ATTRIBUTES))
         self._restore_best_weights()
@@ -169,12 +170,17 @@ class Resumption:
         if not (self.is_over and self._has_final_weights):
             return
         others = [callback for callback in fit_callbacks() if not _is_from_tfdist(callback)]
-        callback_states.restore(others, copy.deepcopy(self._about["callbacks"]))
+        self._restore_states(others)
         self._restore_best_weights()
+
+    def _restore_states(self, callbacks: Sequence[keras.callbacks.Callback]) -> None:
+        # Copy the state, since a callback may modify it.
+        states = copy.deepcopy(self._about["callbacks"])
+        callback_states.restore(callbacks, states, self._excluded_ids)
 
     def _restore_best_weights(self) -> None:
         for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
-            if not stopping.restore_best_weights:
+            if not stopping.restore_best_weights or id(stopping) in self._excluded_ids:
                 continue
             weights = []
             for index in itertools.count():
@@ -350,13 +356,15 @@ def _is_stopped(about: About) -> bool:
     return bool(about.get("stopped")) and bool(callbacks_of(keras.callbacks.EarlyStopping))
 
 
-def best_weights(group: ProcessGroup) -> dict[str, Shard]:
+def best_weights(group: ProcessGroup, excluded_ids: Container[int]) -> dict[str, Shard]:
     """Returns the weights that each `EarlyStopping` would restore, by checkpoint key.
 
     The result is empty unless all ranks have them. This is a collective: every rank must call it.
     """
     shards = {}
     for number, stopping in enumerate(callbacks_of(keras.callbacks.EarlyStopping)):
+        if id(stopping) in excluded_ids:
+            continue
         for index, weight in enumerate(stopping.best_weights or ()):
             shards[f"best{number}.{index}"] = Shard.whole(np.asarray(weight))
 

@@ -40,8 +40,7 @@ class ScriptState:
         self._attributes = b""  # as last saved or loaded
         self._runner = runner_of(model.distribute_strategy)
         self._outside = SavedOutside(model, excluded)
-        # A callback may be excluded through the `RankZeroOnly` around it.
-        skipped = {id(getattr(holder, "callback", holder)) for holder in excluded}
+        skipped = ids_of_excluded(excluded)
         self._callbacks = [one for one in fit_callbacks() if id(one) not in skipped]
         captures_of(model).watches_eager_steps = True
         if self._runner.group.global_world.may_be_chief:
@@ -104,6 +103,11 @@ class ScriptState:
             callback_attributes.restore(
                 self._callbacks, self._attributes, keeps_numbers=self._follows_own_fit
             )
+
+
+def ids_of_excluded(excluded: Sequence[object]) -> set[int]:
+    """Returns the ids of the excluded objects; for a `RankZeroOnly`, that of its callback."""
+    return {id(getattr(holder, "callback", holder)) for holder in excluded}
 
 
 def checked_exclusions(exclude: object) -> list[object]:

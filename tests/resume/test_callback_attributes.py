@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 import tensorflow as tf
 
-from tests.support.callbacks.checkpoint_and_resume import crashed, run
+from tests.support.callbacks.checkpoint_and_resume import crashed, Noise, run, unsaved
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tfdist import HierarchicalStrategy
@@ -159,3 +159,26 @@ def test_a_table_that_grows_is_refused(tmp_path):
 def test_backup_and_restore_is_refused(tmp_path):
     with refused(InvalidArgumentError, callbacks=...):
         run(tmp_path / "run", 1, keras.callbacks.BackupAndRestore(str(tmp_path / "backup")))
+
+
+@pytest.mark.parametrize(
+    ("excluded_when_saving", "excluded_when_resuming"),
+    [(True, False), (False, True)],
+    ids=["not saved", "not restored"],
+)
+def test_an_excluded_callback_starts_afresh(tmp_path, excluded_when_saving, excluded_when_resuming):
+    def start(epochs, excludes):
+        first, second = Noise(), Noise()
+        stopping = keras.callbacks.EarlyStopping("loss", patience=9, restore_best_weights=True)
+        excluded = [first, stopping] if excludes else []
+        found = []
+        watch = unsaved(
+            on_epoch_begin=lambda epoch, logs: found.append(
+                (len(first.drawn), len(second.drawn), stopping.best_weights is not None)
+            )
+        )
+        run(tmp_path, epochs, first, second, stopping, watch, settings={"exclude": excluded})
+        return found[0]
+
+    start(2, excluded_when_saving)
+    assert start(3, excluded_when_resuming) == (1, 3, False)

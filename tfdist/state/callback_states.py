@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
@@ -29,12 +29,21 @@ _KERAS_STATE = (
 )
 
 
-def collect(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
+def collect(
+    callbacks: Sequence[keras.callbacks.Callback], excluded_ids: Container[int] = ()
+) -> list[dict[str, object]]:
     """Returns each callback's class name and state.
 
     The state comes from `get_state`, or is the counters and best values of a built-in callback.
+    An excluded callback has an entry without state, since entries are matched by their order.
     """
-    return [{"class": type(callback).__name__, "state": _state(callback)} for callback in callbacks]
+    return [
+        {
+            "class": type(callback).__name__,
+            "state": None if id(callback) in excluded_ids else _state(callback),
+        }
+        for callback in callbacks
+    ]
 
 
 def collect_replicated(callbacks: Sequence[keras.callbacks.Callback]) -> list[dict[str, object]]:
@@ -79,10 +88,14 @@ def _is_replicated(callback: keras.callbacks.Callback) -> bool:
 
 
 def restore(
-    callbacks: Sequence[keras.callbacks.Callback], states: Sequence[dict[str, Any]]
+    callbacks: Sequence[keras.callbacks.Callback],
+    states: Sequence[dict[str, Any]],
+    excluded_ids: Container[int] = (),
 ) -> None:
     """Loads what `collect` returned."""
     for callback, state in _with_states(callbacks, states):
+        if id(callback) in excluded_ids:
+            continue
         if hasattr(callback, "set_state"):
             callback.set_state(state)
         else:
