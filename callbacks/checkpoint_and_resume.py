@@ -84,8 +84,8 @@ class CheckpointAndResume(ControlCallback):
     attributes, closures and globals that your own callbacks change. A callback can choose its state
     with `get_state()`, which returns a dictionary of plain values, and `set_state(state)`.
 
-    A checkpoint is refused if it is from other data, or from another `fit` of this process, or if
-    the script has changed a constant learning rate.
+    A checkpoint is refused if it is from other data or from another `fit`, if it has been trained
+    for more than `epochs`, or if the script has changed a constant learning rate.
 
     If a run resumes with a different number of ranks, Q, then rank q gets the sum of the per-rank
     state of the earlier ranks q, q + Q, q + 2 Q ...
@@ -111,8 +111,8 @@ class CheckpointAndResume(ControlCallback):
             Defaults to `False`: only sharded checkpoints in a directory store them once, by hard
             links.
         allow_changes: Whether to continue from the newest checkpoint even if it is from other data,
-            from data in another order, or from another `fit`, or replaces a learning rate that the
-            script has changed. Defaults to `False`.
+            from data in another order, from another `fit` or from beyond `epochs`, or replaces a
+            learning rate or weights that the script has changed. Defaults to `False`.
         exclude: Callbacks, and variables, layers or optimizers outside the model, that are neither
             saved nor restored. Defaults to none.
 
@@ -278,6 +278,7 @@ class CheckpointAndResume(ControlCallback):
 
         if not self.allow_changes:
             from_chief(runner.group, check_run)
+            identity.check_weights(checkpoint.about)
         identity.begin(checkpoint.about)
         self._has_later_fit = identity.may_be_of_later_fit(checkpoint.about)
         self._resumed = Resumption(
@@ -615,6 +616,8 @@ class CheckpointAndResume(ControlCallback):
         if self._resumed is not None:
             self._resumed.after_train_end()
         self._save_final_weights()
+        if self._identity is not None and not self._runner().group.is_joining:
+            self._identity.note_final_weights()
 
     def _save_final_weights(self) -> None:
         """Saves the weights that `EarlyStopping` has restored, so that a rerun ends with them."""

@@ -400,7 +400,9 @@ def describe_resume(
             f"according to {file}. "
         )
         line += "To continue, remove that callback; to start over, use another directory."
-    elif position.epoch >= epochs:
+    elif (position.epoch, position.step) > (epochs, 0):
+        line = f"The weights of {file} are loaded, although they are from beyond epoch {epochs}."
+    elif position.epoch == epochs:
         line = f"{position.epoch} of {epochs} epochs are done, according to {file}. "
         line += "Raise `epochs` to continue, or use another directory to start over."
     else:

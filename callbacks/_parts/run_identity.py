@@ -9,7 +9,6 @@ import secrets
 import shlex
 import weakref
 from collections.abc import Callable, Iterable
-from typing import cast
 
 import tensorflow as tf
 
@@ -18,13 +17,13 @@ from tfdist._compat.keras_version import keras
 from tfdist._compat.optimizers.learning_rate import current_learning_rate, has_rate_variable
 from tfdist._compat.optimizers.nested import leaves
 from tfdist._compat.variables import optimizers_of
+from tfdist.callbacks._parts.weight_changes import has_changed, weight_checksums, WeightChecksums
 from tfdist.cluster.settings import changes
 from tfdist.data.checks.summary import difference, has_arrays, Part, summarize, summarize_validation
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.errors import CheckpointError
 from tfdist.integration.fit.loop import fit_callbacks
 from tfdist.integration.fit.ramped_input import array_batch_size
-from tfdist.integration.fit.settings import without_rates
 from tfdist.state import job_seeds
 from tfdist.state.checkpoint_file import About
 from tfdist.state.checkpoint_reader import from_chief
@@ -52,6 +51,7 @@ class _Fit:
     epochs: int
     has_finished: bool = False
     final_rates: list[float] = dataclasses.field(default_factory=list)
+    final_weights: WeightChecksums = dataclasses.field(default_factory=dict)
 
 
 # The last one for each directory and run. In one process, a change cannot come from an edit of the
@@ -96,6 +96,7 @@ class RunIdentity:
             "seeds": job_seeds.first_seeds(),
             "versions": _VERSION,
             "is_first_fit": self._is_first_fit,
+            "epochs": self._fit.epochs,
             "replicas": self._replicas,
             "learning_rates": {"script": self._rates, "saved": _constant_rates(self._call.model)},
         }
@@ -122,6 +123,7 @@ class RunIdentity:
             )
         if earlier is not None:
             self._check_continues(earlier, is_over=is_over)
+        self._check_not_ahead(about, is_restart=earlier is None)
         if is_over:
             self._check_same_training(about, compares_model=earlier is None)
         else:
@@ -154,6 +156,31 @@ class RunIdentity:
             message = _ANOTHER_FIT.format("has finished, so this one would train nothing")
             raise CheckpointError(message, directory=self._directory)
 
+    def _check_not_ahead(self, about: About, *, is_restart: bool) -> None:
+        """Raises if the checkpoint has more training than this `fit` asks for.
+
+        The script would evaluate or save those weights as the result of this `fit`.
+        """
+        if is_restart and self.may_be_of_later_fit(about):
+            raise CheckpointError(
+                "These checkpoints may be from a later `fit` of the script, and this one would "
+                "end with its weights. If the script does not evaluate, save or change the "
+                "model between its calls of `fit`, pass allow_changes=True. Otherwise skip the "
+                "calls that have finished, and in a new run give each a directory of its own.",
+                directory=self._directory,
+                epochs=self._fit.epochs,
+                finished_epochs=about["place"]["epoch"],
+            )
+        if _place_of(about) > (self._fit.epochs, 0):
+            raise CheckpointError(
+                "These checkpoints have been trained for more than `epochs`. Raise `epochs`, or "
+                "use another directory for a shorter run. To load their weights anyway, pass "
+                "allow_changes=True.",
+                directory=self._directory,
+                epochs=self._fit.epochs,
+                finished_epochs=about["place"]["epoch"],
+            )
+
     def _check_same_training(self, about: About, *, compares_model: bool) -> None:
         """Raises if the checkpoint is from a finished run whose script had other settings.
 
@@ -168,16 +195,11 @@ class RunIdentity:
             _selected(settings, names if compares_model else ())
             for settings in (saved, self._fit.settings)
         )
-        if self.may_be_of_later_fit(about):  # that has begun with the rates that this one left
-            then, now = (cast(About, without_rates(settings)) for settings in (then, now))
-        else:
-            saved_size = (
-                declared_batch_size(about["order"]) if "order" in about else self._batch_size
-            )
-            then["fit"] = _fit_settings(saved, saved_size, has_same_size=has_same_size)
-            now["fit"] = _fit_settings(
-                self._fit.settings, self._batch_size, has_same_size=has_same_size
-            )
+        saved_size = declared_batch_size(about["order"]) if "order" in about else self._batch_size
+        then["fit"] = _fit_settings(saved, saved_size, has_same_size=has_same_size)
+        now["fit"] = _fit_settings(
+            self._fit.settings, self._batch_size, has_same_size=has_same_size
+        )
         if changed := changes(then, now):
             raise CheckpointError(
                 "These checkpoints are from a finished run with other settings, so nothing would "
@@ -227,24 +249,50 @@ class RunIdentity:
     def may_be_of_later_fit(self, about: About) -> bool:
         """Returns whether the checkpoint may be from a later `fit` of the same script.
 
-        That `fit` would have more epochs than this one, and may have other arguments.
+        That `fit` would have more epochs than this one. It may not have reached them yet, if this
+        one has stopped early. Before format 6, a checkpoint recorded only its position.
         """
-        is_first_fit = about.get("run", {}).get("is_first_fit")
-        return _place_of(about) > (self._fit.epochs, 0) and not is_first_fit
+        run = about.get("run", {})
+        end = (run["epochs"], 0) if "epochs" in run else _place_of(about)
+        return end > (self._fit.epochs, 0) and not run.get("is_first_fit")
+
+    def check_weights(self, about: About) -> None:
+        """Raises if loading a checkpoint would undo a change of the model since its last `fit`.
+
+        This is a collective: every rank must call it.
+        """
+        if not self._follows_own_fit(about):
+            return
+        model = self._call.model
+        earlier = _earlier_fits.get(self._key(_id_of(about)))
+        before = earlier.final_weights if earlier and earlier.model() is model else {}
+        if has_changed(before, model, runner_of(model.distribute_strategy).group):
+            message = _ANOTHER_FIT.format(
+                "the model's weights have changed since. Resuming would undo that change"
+            )
+            raise CheckpointError(message, directory=self._directory)
+
+    def _follows_own_fit(self, about: About) -> bool:
+        earlier = _earlier_fits.get(self._key(_id_of(about)))
+        end = (earlier.epochs, 0) if earlier is not None and earlier.has_finished else ()
+        # A worker that has joined the previous `fit` has no record of it.
+        group = runner_of(self._call.model.distribute_strategy).group
+        return from_chief(group, lambda: _place_of(about) <= end)
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""
         if about is not None:
             self._id = _id_of(about)
             job_seeds.note_resumption()
-        earlier = _earlier_fits.get(self._key(self._id))
-        self._is_first_fit = earlier is None
-        if about is not None:
-            end = (earlier.epochs, 0) if earlier is not None and earlier.has_finished else ()
-            # A worker that has joined the previous `fit` has no record of it.
-            group = runner_of(self._call.model.distribute_strategy).group
-            self.follows_own_fit = from_chief(group, lambda: _place_of(about) <= end)
+            self.follows_own_fit = self._follows_own_fit(about)
+        self._is_first_fit = self._key(self._id) not in _earlier_fits
         _earlier_fits[self._key(self._id)] = self._fit
+
+    def note_final_weights(self) -> None:
+        """Notes the weights with which this `fit` ends. This is a collective."""
+        model = self._call.model
+        group = runner_of(model.distribute_strategy).group
+        self._fit.final_weights = weight_checksums(model, group)
 
     def finish(self) -> None:
         self._fit.has_finished = True

@@ -575,7 +575,7 @@ def fit_in_parts(folder, num_parts):
     with in_one_process():
         for part in range(num_parts):
             noted.clear()
-            checkpoint = tfdist.callbacks.CheckpointAndResume(folder)
+            checkpoint = tfdist.callbacks.CheckpointAndResume(folder, allow_changes=True)
             model.fit(*some_data(), epochs=part + 1, verbose=0, callbacks=[checkpoint, *callbacks])
     return noted, weights.mean()
 

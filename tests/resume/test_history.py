@@ -44,8 +44,11 @@ def histories_of(phases, create_callbacks=list):
 
 @in_one_process()
 def start(folder, phases, *others):
+    def create_callbacks():
+        return [CheckpointAndResume(folder, allow_changes=True), *others]
+
     with HierarchicalStrategy().scope():
-        return histories_of(phases, lambda: [CheckpointAndResume(folder), *others])
+        return histories_of(phases, create_callbacks)
 
 
 @pytest.mark.every_stack(only=["3"])
@@ -76,7 +79,7 @@ def test_a_fit_that_stopped_early_does_not_get_the_epochs_of_the_next(tmp_path):
         model = model_of(sgd)
 
         def fit(*others, **arguments):
-            callbacks = [CheckpointAndResume(tmp_path), *others]
+            callbacks = [CheckpointAndResume(tmp_path, allow_changes=True), *others]
             return model.fit(*some_data(), verbose=0, callbacks=callbacks, **arguments).epoch
 
         first = fit(keras.callbacks.EarlyStopping("loss", min_delta=99, patience=1), epochs=4)

@@ -192,16 +192,20 @@ def test_another_fit_of_the_same_process_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_script_that_calls_fit_for_each_epoch_resumes(tmp_path):
+def test_a_script_that_calls_fit_for_each_epoch_resumes_only_on_request(tmp_path):
     @in_one_process()
-    def script(epochs):
+    def script(epochs, **settings):
         model = model_of(sgd)
         for epoch in range(epochs):
             arguments = {"initial_epoch": epoch, "epochs": epoch + 1, "verbose": 0}
-            model.fit(**other_data(), **arguments, callbacks=[CheckpointAndResume(tmp_path)])
+            checkpoint = CheckpointAndResume(tmp_path, **settings)
+            model.fit(**other_data(), **arguments, callbacks=[checkpoint])
         return int(model.optimizer.iterations.numpy())
 
-    assert [script(3), script(4)] == [12, 16]
+    assert script(3) == 12
+    with refused(CheckpointError, epochs=1, finished_epochs=3):
+        script(4)
+    assert script(4, allow_changes=True) == 16
 
 
 @pytest.mark.slow
@@ -221,7 +225,6 @@ def test_a_finished_run_is_refused_with_other_arguments_of_fit(tmp_path):
     with refused(CheckpointError, changes=["fit.batch_size was 12, is 6"]):
         fit_with(tmp_path, batch_size=6)
     for edit in (
-        {"batch_size": 6, "epochs": 1},
         {"x": slices(some_data(seed=1)).batch(6), "y": None, "batch_size": None},
         {"steps_per_epoch": 2},
         {"class_weight": {0: 2.0}},
@@ -247,15 +250,10 @@ def test_many_harmless_changes_do_not_hide_another(tmp_path):
 
 @pytest.mark.slow
 def test_a_script_may_continue_its_run_with_other_arguments(tmp_path):
-    @in_one_process()
-    def script(later_size):
+    with in_one_process():
         model = model_of(sgd)
-        first = fit_with(tmp_path, model, epochs=1)
-        return first + fit_with(tmp_path, model, initial_epoch=1, batch_size=later_size)
-
-    assert [script(24), script(24)] == [[0, 1], []]
-    with refused(CheckpointError, changes=["fit.batch_size was 24, is 6"]):
-        script(6)
+        assert fit_with(tmp_path, model, epochs=1) == [0]
+        assert fit_with(tmp_path, model, initial_epoch=1, batch_size=24) == [1]
 
 
 def own_data():

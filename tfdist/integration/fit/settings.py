@@ -90,16 +90,16 @@ def lasting_settings(call: Call) -> dict[str, Any]:
     settings = script_settings(call)
     del settings["num_trainable_variables"]
     settings["layers"] = [layer for layer in settings["layers"] if layer["class"] != "InputLayer"]
-    settings["optimizer"] = without_rates(settings["optimizer"])
+    settings["optimizer"] = _without_rates(settings["optimizer"])
     return settings
 
 
-def without_rates(config: object) -> object:
+def _without_rates(config: object) -> object:
     """Returns nested settings without their constant learning rates."""
     if not isinstance(config, Mapping):
         return config
     return {
-        name: without_rates(value)
+        name: _without_rates(value)
         for name, value in config.items()
         if name != "learning_rate" or isinstance(value, Mapping)
     }

@@ -1,0 +1,122 @@
+"""Calls of `fit` that share a directory never get each other's weights silently."""
+
+import keras
+import numpy as np
+import pytest
+
+import tfdist
+from tests.support.callbacks.checkpoint_and_resume import model_of, run, sgd, Stop
+from tests.support.errors import refused
+from tests.support.harness import Layout, on_ranks
+from tests.support.restarts import in_one_process
+from tests.support.training import mlp, some_data
+from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import CheckpointError
+
+
+def fit(model, folder, *others, **arguments):
+    callbacks = [CheckpointAndResume(folder, restore_history=False), *others]
+    return model.fit(*some_data(), batch_size=12, verbose=0, callbacks=callbacks, **arguments).epoch
+
+
+def contents(folder):
+    return {file: file.read_bytes() for file in folder.iterdir()}
+
+
+def test_a_checkpoint_from_beyond_the_last_epoch_is_refused(tmp_path):
+    run(tmp_path, 3)
+    before = contents(tmp_path)
+    with refused(CheckpointError, epochs=2, finished_epochs=3):
+        run(tmp_path, 2)
+    assert contents(tmp_path) == before
+    model, history = run(tmp_path, 2, settings={"allow_changes": True})
+    assert history.epoch == []
+    assert int(model.optimizer.iterations.numpy()) == 12
+
+
+@pytest.mark.slow(except_for=["completed"])
+@pytest.mark.parametrize("patience", [1, 9], ids=["stopped", "completed"])
+def test_a_restart_does_not_give_the_first_fit_the_weights_of_the_second(tmp_path, patience):
+    results = []
+
+    @in_one_process()
+    def script():
+        model = model_of(sgd)
+        stopping = keras.callbacks.EarlyStopping("loss", min_delta=99, patience=patience)
+        done = len(fit(model, tmp_path, stopping, epochs=4))
+        results.append(model.get_weights())
+        fit(model, tmp_path, Stop(done + 1, 1), initial_epoch=done, epochs=8)
+
+    with pytest.raises(InterruptedError):
+        script()
+    with pytest.raises(CheckpointError, match=r"later `fit`.*allow_changes=True"):
+        script()
+    assert len(results) == 1
+
+
+@pytest.mark.slow
+def test_an_interrupted_fit_may_be_shortened(tmp_path):
+    with in_one_process():
+        model = model_of(sgd)
+        for crash_epoch in (1, 2):
+            with pytest.raises(InterruptedError):
+                fit(model, tmp_path, Stop(crash_epoch, 1), epochs=9)
+        assert fit(model, tmp_path, epochs=3) == [2]
+
+
+def check_changed_weights(model, folder, *others):
+    """A second `fit` continues after `evaluate`, and a third is refused after pruning."""
+    with in_one_process():
+        assert fit(model, folder, *others, epochs=1) == [0]
+        model.evaluate(*some_data(), verbose=0)
+        model.set_weights(model.get_weights())
+        assert fit(model, folder, *others, epochs=2) == [1]
+        pruned = model.get_weights()
+        pruned[0][-1, -1] = 0
+        model.set_weights(pruned)
+        for _ in range(2):
+            with pytest.raises(CheckpointError, match="weights have changed"):
+                fit(model, folder, *others, epochs=3)
+    for weight, expected in zip(model.get_weights(), pruned, strict=True):
+        np.testing.assert_array_equal(weight, expected)
+
+
+def test_a_second_fit_does_not_undo_a_change_of_the_weights(tmp_path):
+    check_changed_weights(model_of(sgd), tmp_path)
+
+
+@pytest.mark.slow
+def test_the_weights_that_the_end_of_training_assigns_are_no_change(tmp_path):
+    model = model_of(lambda: keras.optimizers.SGD(0.1, use_ema=True))
+    check_changed_weights(model, tmp_path / "averaged")
+    stopping = keras.callbacks.EarlyStopping(
+        "loss", mode="max", patience=9, restore_best_weights=True
+    )
+    check_changed_weights(model_of(sgd), tmp_path / "best", stopping)
+
+
+@pytest.mark.slow
+def test_a_restarted_script_does_not_lose_its_change_of_the_weights(tmp_path):
+    fit(model_of(sgd), tmp_path, epochs=1)
+    with in_one_process():
+        model = model_of(sgd)
+        assert fit(model, tmp_path, epochs=1) == []
+        model.set_weights([weight / 2 for weight in model.get_weights()])
+        with pytest.raises(CheckpointError, match="weights have changed"):
+            fit(model, tmp_path, epochs=2)
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_changed_weights_are_found_on_all_ranks():
+    for name, settings in {
+        "replicated": {},
+        "sharded": {"shard_weights": True},
+        "diloco": {"sync": tfdist.sync.DiLoCo(every_steps=3)},
+    }.items():
+        check_changed_weights(model_of(sgd, tfdist.HierarchicalStrategy(**settings)), name)
+
+    with tfdist.HierarchicalStrategy(pipelined=True).scope():
+        pipeline = tfdist.pipeline.PipelineModel(mlp(), microbatches=2)
+        pipeline.compile(sgd(), "mse")
+    check_changed_weights(pipeline, "pipeline")
