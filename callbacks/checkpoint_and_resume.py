@@ -40,6 +40,7 @@ from tfdist.callbacks._parts.run_identity import RunIdentity
 from tfdist.callbacks._parts.script_state import checked_exclusions, ids_of_excluded, ScriptState
 from tfdist.callbacks._parts.shuffle_state import ShuffleState
 from tfdist.callbacks._parts.stored_rules import describe_rules, keep_rules, share_rules
+from tfdist.cluster.notice import notice
 from tfdist.elastic.join import JoinCallback
 from tfdist.errors import InvalidArgumentError
 from tfdist.integration.fit.loop import first_epoch, fit_callbacks, running_fit
@@ -249,7 +250,7 @@ class CheckpointAndResume(ControlCallback):
         )
         self._writer.keeps_epoch = order.may_not_repeat
         self._ema = EmaWeights(self.model)
-        self._surround_other_callbacks(shuffles)
+        self._surround_other_callbacks(shuffles, identity)
 
         if runner.group.is_joining:
             share_rules(self.model)
@@ -290,6 +291,13 @@ class CheckpointAndResume(ControlCallback):
             excluded_ids=ids_of_excluded(self._excluded),
         )
         self._resumed.report(directory, name, self._script)
+        if identity.continues_own_model and not self.allow_changes and runner.group.rank == 0:
+            notice(
+                _log,
+                "This `fit` continues the previous one in the same directory, so `epochs` counts "
+                "the epochs of both. A restart of the script will be refused; to avoid that, give "
+                "each `fit` a directory of its own.",
+            )
         self._saved = self._resumed.position.epoch
         self._ended = self._resumed.position.epoch
         if self._resumed.is_over:
@@ -461,7 +469,7 @@ class CheckpointAndResume(ControlCallback):
         """Restores the result of `get_state`; releases up to 1.1.0 saved no logs."""
         self._history = list(cast(list[EpochLogs], state.get("history", [])))
 
-    def _surround_other_callbacks(self, shuffles: ShuffleState) -> None:
+    def _surround_other_callbacks(self, shuffles: ShuffleState, identity: RunIdentity) -> None:
         """Moves this callback before the others, and adds hooks that run after them.
 
         A checkpoint must not hold the effect of a hook that the resumed run calls again. Keras is
@@ -477,7 +485,7 @@ class CheckpointAndResume(ControlCallback):
             callbacks.insert(first, self)
 
         self._after_others = keras.callbacks.LambdaCallback(
-            on_train_begin=lambda logs: self._before_first_epoch(shuffles),
+            on_train_begin=lambda logs: self._before_first_epoch(shuffles, identity),
             on_train_batch_end=self._end_resumption,
             on_epoch_end=lambda epoch, logs: self._after_epoch(epoch, logs, shuffles),
             on_train_end=self._after_training,
@@ -515,9 +523,13 @@ class CheckpointAndResume(ControlCallback):
             )
         return False
 
-    def _before_first_epoch(self, shuffles: ShuffleState) -> None:
-        follows = self._identity is not None and self._identity.follows_own_fit
-        self._script_state = ScriptState(self.model, self._excluded, follows_own_fit=follows)
+    def _before_first_epoch(self, shuffles: ShuffleState, identity: RunIdentity) -> None:
+        self._script_state = ScriptState(
+            self.model,
+            self._excluded,
+            follows_own_fit=identity.follows_own_fit,
+            continues_own_model=identity.continues_own_model,
+        )
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:

@@ -31,7 +31,7 @@ from tfdist.step.runner import runner_of
 
 _ANOTHER_FIT = (
     "An earlier `fit` of this process has used these checkpoints, and {}. Give each `fit` a "
-    "directory of its own. To continue that run on purpose, pass allow_changes=True."
+    "directory of its own. To continue from the checkpoint anyway, pass allow_changes=True."
 )
 _VERSION = f"{tf.__version__} {getattr(keras, '__version__', '')}"
 _MODEL_SETTINGS = ("layers", "loss", "loss_weights")
@@ -48,10 +48,18 @@ class _Fit:
     model: Callable[[], object]
     optimizer: Callable[[], object]
     settings: dict[str, object]
+    initial_epoch: int
     epochs: int
+    # The `epoch_range` of each call that has finished before this one, in the same run.
+    finished_before: list[list[int]] = dataclasses.field(default_factory=list)
     has_finished: bool = False
     final_rates: list[float] = dataclasses.field(default_factory=list)
     final_weights: WeightChecksums = dataclasses.field(default_factory=dict)
+
+    @property
+    def epoch_range(self) -> list[int]:
+        """What a restarted script knows this call by. It is a list, as after reading JSON."""
+        return [self.initial_epoch, self.epochs]
 
 
 # The last one for each directory and run. In one process, a change cannot come from an edit of the
@@ -66,6 +74,7 @@ class RunIdentity:
 
     Attributes:
         follows_own_fit: Whether the checkpoint is from the end of this process's previous `fit`.
+        continues_own_model: Whether that `fit` has also trained the same model object.
     """
 
     def __init__(
@@ -76,11 +85,17 @@ class RunIdentity:
         self._replicas = runner_of(call.model.distribute_strategy).group.global_world.num_replicas
         self._is_first_fit = False  # of this process in this run; unknown on a joining worker
         self.follows_own_fit = False
+        self.continues_own_model = False
+        self._earlier_phases: dict[str, int] = {}  # unknown on a joining worker
         self._directory = directory
         self._id = secrets.token_hex(6)
         model = call.model
         self._fit = _Fit(
-            weakref.ref(model), weakref.ref(model.optimizer), settings, call.arguments["epochs"]
+            weakref.ref(model),
+            weakref.ref(model.optimizer),
+            settings,
+            initial_epoch=int(call.arguments.get("initial_epoch") or 0),
+            epochs=int(call.arguments["epochs"]),
         )
         self._rates = _constant_rates(model)  # the script's, since nothing is loaded yet
         # Now, since a `PyDataset` may choose other samples after each epoch.
@@ -96,7 +111,8 @@ class RunIdentity:
             "seeds": job_seeds.first_seeds(),
             "versions": _VERSION,
             "is_first_fit": self._is_first_fit,
-            "epochs": self._fit.epochs,
+            "finished_fits": self._fit.finished_before,
+            "earlier_phases": self._earlier_phases,
             "replicas": self._replicas,
             "learning_rates": {"script": self._rates, "saved": _constant_rates(self._call.model)},
         }
@@ -123,7 +139,10 @@ class RunIdentity:
             )
         if earlier is not None:
             self._check_continues(earlier, is_over=is_over)
-        self._check_not_ahead(about, is_restart=earlier is None)
+        else:
+            self._check_not_of_later_fit(about)
+            self._check_earlier_phases(about)
+        self._check_within_epochs(about)
         if is_over:
             self._check_same_training(about, compares_model=earlier is None)
         else:
@@ -156,21 +175,44 @@ class RunIdentity:
             message = _ANOTHER_FIT.format("has finished, so this one would train nothing")
             raise CheckpointError(message, directory=self._directory)
 
-    def _check_not_ahead(self, about: About, *, is_restart: bool) -> None:
-        """Raises if the checkpoint has more training than this `fit` asks for.
-
-        The script would evaluate or save those weights as the result of this `fit`.
-        """
-        if is_restart and self.may_be_of_later_fit(about):
+    def _check_not_of_later_fit(self, about: About) -> None:
+        """Raises if a restarted script would take a later call's weights for this call's result."""
+        if self._fit.epoch_range in about.get("run", {}).get("finished_fits", ()):
             raise CheckpointError(
-                "These checkpoints may be from a later `fit` of the script, and this one would "
-                "end with its weights. If the script does not evaluate, save or change the "
-                "model between its calls of `fit`, pass allow_changes=True. Otherwise skip the "
-                "calls that have finished, and in a new run give each a directory of its own.",
+                "This `fit` has finished before, and a later `fit` of the script has replaced its "
+                "checkpoints, so it would end with the wrong weights. If the script does not "
+                "evaluate, save or change the model between the two, pass allow_changes=True. "
+                "Otherwise skip this call and the code that uses its result. In a new run, give "
+                "each `fit` a directory of its own.",
                 directory=self._directory,
+                initial_epoch=self._fit.initial_epoch,
                 epochs=self._fit.epochs,
-                finished_epochs=about["place"]["epoch"],
             )
+
+    def _check_earlier_phases(self, about: About) -> None:
+        """Raises if the model has now been trained otherwise before this run began."""
+        saved = about.get("run", {}).get("earlier_phases")
+        now = self._phases_before(_id_of(about))
+        if saved and now.items() - saved.items():
+            raise CheckpointError(
+                "An earlier `fit` of this model has started over or has other `epochs` than when "
+                "these checkpoints were saved, and they would replace its result. To train from "
+                "that result, delete them or use another directory. To continue from them anyway, "
+                "pass allow_changes=True.",
+                directory=self._directory,
+                earlier_epochs_then=list(saved.values()),
+                earlier_epochs_now=list(now.values()),
+            )
+
+    def _phases_before(self, own_id: str) -> dict[str, int]:
+        """Returns the `epochs` of the other runs that have trained this model, by their ids."""
+        return {
+            run: fit.epochs
+            for (_, run), fit in _earlier_fits.items()
+            if run != own_id and fit.has_finished and fit.model() is self._call.model
+        }
+
+    def _check_within_epochs(self, about: About) -> None:
         if _place_of(about) > (self._fit.epochs, 0):
             raise CheckpointError(
                 "These checkpoints have been trained for more than `epochs`. Raise `epochs`, or "
@@ -247,46 +289,59 @@ class RunIdentity:
                 )
 
     def may_be_of_later_fit(self, about: About) -> bool:
-        """Returns whether the checkpoint may be from a later `fit` of the same script.
+        """Returns whether the checkpoint was written after a `fit` like this one had finished.
 
-        That `fit` would have more epochs than this one. It may not have reached them yet, if this
-        one has stopped early. Before format 6, a checkpoint recorded only its position.
+        Before format 6, only its position can show that.
         """
-        run = about.get("run", {})
-        end = (run["epochs"], 0) if "epochs" in run else _place_of(about)
-        return end > (self._fit.epochs, 0) and not run.get("is_first_fit")
+        finished = about.get("run", {}).get("finished_fits")
+        if finished is None:
+            return _place_of(about) > (self._fit.epochs, 0)
+        return self._fit.epoch_range in finished
 
     def check_weights(self, about: About) -> None:
         """Raises if loading a checkpoint would undo a change of the model since its last `fit`.
 
         This is a collective: every rank must call it.
         """
-        if not self._follows_own_fit(about):
+        if not self._compare_with_earlier_fit(about)[1]:
             return
         model = self._call.model
         earlier = _earlier_fits.get(self._key(_id_of(about)))
-        before = earlier.final_weights if earlier and earlier.model() is model else {}
+        before = earlier.final_weights if earlier is not None else {}
         if has_changed(before, model, runner_of(model.distribute_strategy).group):
-            message = _ANOTHER_FIT.format(
-                "the model's weights have changed since. Resuming would undo that change"
+            raise CheckpointError(
+                "The model's weights have changed since the previous `fit` in this directory, and "
+                "its checkpoint would replace them. To train the changed weights, give this `fit` "
+                "a directory of its own. To discard the change, pass allow_changes=True.",
+                directory=self._directory,
             )
-            raise CheckpointError(message, directory=self._directory)
-
-    def _follows_own_fit(self, about: About) -> bool:
-        earlier = _earlier_fits.get(self._key(_id_of(about)))
-        end = (earlier.epochs, 0) if earlier is not None and earlier.has_finished else ()
-        # A worker that has joined the previous `fit` has no record of it.
-        group = runner_of(self._call.model.distribute_strategy).group
-        return from_chief(group, lambda: _place_of(about) <= end)
 
     def begin(self, about: About | None) -> None:
         """Continues the run of a checkpoint, or begins a new one."""
         if about is not None:
             self._id = _id_of(about)
             job_seeds.note_resumption()
-            self.follows_own_fit = self._follows_own_fit(about)
-        self._is_first_fit = self._key(self._id) not in _earlier_fits
+            self.follows_own_fit, self.continues_own_model = self._compare_with_earlier_fit(about)
+            self._earlier_phases = about.get("run", {}).get("earlier_phases", {})
+        self._earlier_phases = self._phases_before(self._id) or self._earlier_phases
+        earlier = _earlier_fits.get(self._key(self._id))
+        self._is_first_fit = earlier is None
+        if earlier is not None:
+            finished = [earlier.epoch_range] if earlier.has_finished else []
+            self._fit.finished_before = earlier.finished_before + finished
         _earlier_fits[self._key(self._id)] = self._fit
+
+    def _compare_with_earlier_fit(self, about: About) -> tuple[bool, bool]:
+        """Returns `follows_own_fit` and `continues_own_model`. This is a collective."""
+        earlier = _earlier_fits.get(self._key(_id_of(about)))
+        follows = is_same_model = False
+        if earlier is not None and earlier.has_finished:
+            follows = _place_of(about) <= (earlier.epochs, 0)
+            is_same_model = earlier.model() is self._call.model
+        # A worker that has joined the previous `fit` has no record of it.
+        group = runner_of(self._call.model.distribute_strategy).group
+        follows, is_same_model = from_chief(group, lambda: (follows, is_same_model))
+        return follows, follows and is_same_model
 
     def note_final_weights(self) -> None:
         """Notes the weights with which this `fit` ends. This is a collective."""

@@ -31,12 +31,20 @@ class ScriptState:
         excluded: The `exclude` argument of `CheckpointAndResume`.
         follows_own_fit: Whether this process has run the `fit` that the checkpoint ends. Its
             closures and globals are then newer than the checkpoint's.
+        continues_own_model: Whether that `fit` has trained this model. The variables outside the
+            model are then newer too.
     """
 
     def __init__(
-        self, model: keras.Model, excluded: Sequence[object], *, follows_own_fit: bool
+        self,
+        model: keras.Model,
+        excluded: Sequence[object],
+        *,
+        follows_own_fit: bool,
+        continues_own_model: bool,
     ) -> None:
         self._follows_own_fit = follows_own_fit
+        self._continues_own_model = continues_own_model
         self._attributes = b""  # as last saved or loaded
         self._runner = runner_of(model.distribute_strategy)
         self._outside = SavedOutside(model, excluded)
@@ -94,7 +102,12 @@ class ScriptState:
 
     def load_variables(self, checkpoint: Checkpoint, *, may_lack: bool) -> None:
         """Loads the variables outside the model. This is a collective."""
-        self._outside.load(checkpoint, self._runner.state, may_lack=may_lack)
+        self._outside.load(
+            checkpoint,
+            self._runner.state,
+            may_lack=may_lack,
+            keeps_values=self._continues_own_model,
+        )
 
     def restore_callbacks(self, attributes: np.ndarray | None) -> None:
         """Loads the array of the callbacks' attributes, if the checkpoint has one."""

@@ -7,6 +7,7 @@ from typing import TypeAlias
 import tensorflow as tf
 
 from tfdist._compat.keras_version import keras
+from tfdist._compat.models.metrics import metric_variables
 from tfdist._compat.variables import unwrap
 from tfdist.comm.process_group import ProcessGroup
 from tfdist.state.checksums import checksums_of_values
@@ -18,10 +19,12 @@ WeightChecksums: TypeAlias = dict[tuple[int, range], int]
 
 def weight_checksums(model: keras.Model, group: ProcessGroup) -> WeightChecksums:
     """Returns the checksums of this rank's shards. This is a collective."""
+    # Keras 2 lists the variables of metrics among the weights, and `evaluate` changes them.
+    of_metrics = {id(unwrap(variable)) for variable in metric_variables(model)}
     shards = {
         index: shard_of(weight, group)
         for index, weight in enumerate(map(unwrap, model.weights))
-        if weight.dtype != tf.string
+        if id(weight) not in of_metrics and weight.dtype != tf.string
     }
     checksums = checksums_of_values(shard.flat() for shard in shards.values())
     keys = [(index, shard.span) for index, shard in shards.items()]

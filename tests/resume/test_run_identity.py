@@ -203,7 +203,7 @@ def test_a_script_that_calls_fit_for_each_epoch_resumes_only_on_request(tmp_path
         return int(model.optimizer.iterations.numpy())
 
     assert script(3) == 12
-    with refused(CheckpointError, epochs=1, finished_epochs=3):
+    with refused(CheckpointError, initial_epoch=0, epochs=1):
         script(4)
     assert script(4, allow_changes=True) == 16
 

@@ -3,6 +3,7 @@
 import keras
 import numpy as np
 import pytest
+import tensorflow as tf
 
 import tfdist
 from tests.support.callbacks.checkpoint_and_resume import model_of, run, sgd, Stop
@@ -35,17 +36,23 @@ def test_a_checkpoint_from_beyond_the_last_epoch_is_refused(tmp_path):
 
 
 @pytest.mark.slow(except_for=["completed"])
-@pytest.mark.parametrize("patience", [1, 9], ids=["stopped", "completed"])
-def test_a_restart_does_not_give_the_first_fit_the_weights_of_the_second(tmp_path, patience):
+@pytest.mark.parametrize(
+    ("patience", "first", "second"),
+    [(9, 4, 8), (1, 4, 8), (1, 8, 8), (1, 8, 6)],
+    ids=["completed", "stopped", "equally long", "shorter"],
+)
+def test_a_restart_does_not_give_the_first_fit_the_weights_of_the_second(
+    tmp_path, patience, first, second
+):
     results = []
 
     @in_one_process()
     def script():
         model = model_of(sgd)
         stopping = keras.callbacks.EarlyStopping("loss", min_delta=99, patience=patience)
-        done = len(fit(model, tmp_path, stopping, epochs=4))
+        done = len(fit(model, tmp_path, stopping, epochs=np.int64(first)))
         results.append(model.get_weights())
-        fit(model, tmp_path, Stop(done + 1, 1), initial_epoch=done, epochs=8)
+        fit(model, tmp_path, Stop(done + 1, 1), initial_epoch=done, epochs=second)
 
     with pytest.raises(InterruptedError):
         script()
@@ -55,13 +62,29 @@ def test_a_restart_does_not_give_the_first_fit_the_weights_of_the_second(tmp_pat
 
 
 @pytest.mark.slow
+def test_a_later_phase_is_refused_after_an_earlier_one_has_changed(tmp_path):
+    @in_one_process()
+    def script(first, second, first_folder="first"):
+        model = model_of(sgd)
+        if first:
+            fit(model, tmp_path / first_folder, epochs=first)
+        return fit(model, tmp_path / "second", epochs=second)
+
+    assert [script(1, 1), script(1, 2), script(0, 3)] == [[0], [1], [2]]
+    with refused(CheckpointError, earlier_epochs_then=[1], earlier_epochs_now=[1]):
+        script(1, 3, "started over")
+    with refused(CheckpointError, earlier_epochs_then=[1], earlier_epochs_now=[2]):
+        script(2, 3)
+
+
+@pytest.mark.slow
 def test_an_interrupted_fit_may_be_shortened(tmp_path):
     with in_one_process():
         model = model_of(sgd)
         for crash_epoch in (1, 2):
             with pytest.raises(InterruptedError):
                 fit(model, tmp_path, Stop(crash_epoch, 1), epochs=9)
-        assert fit(model, tmp_path, epochs=3) == [2]
+    assert fit(model_of(sgd), tmp_path, epochs=3) == [2]
 
 
 def check_changed_weights(model, folder, *others):
@@ -81,8 +104,47 @@ def check_changed_weights(model, folder, *others):
         np.testing.assert_array_equal(weight, expected)
 
 
+class Tracked(keras.Model):
+    """Has a metric, whose variables Keras 2 lists among the weights."""
+
+    def __init__(self):
+        super().__init__()
+        self.network = mlp()
+        self.tracker = keras.metrics.Mean("activation")
+
+    def call(self, x):
+        prediction = self.network(x)
+        self.tracker.update_state(prediction)
+        return prediction
+
+
+@pytest.mark.every_stack
 def test_a_second_fit_does_not_undo_a_change_of_the_weights(tmp_path):
-    check_changed_weights(model_of(sgd), tmp_path)
+    with tfdist.HierarchicalStrategy().scope():
+        model = Tracked()
+        model(np.zeros((1, 6), "float32"))
+        model.compile(sgd(), "mse")
+    check_changed_weights(model, tmp_path)
+
+
+@pytest.mark.slow
+def test_a_second_fit_keeps_a_change_of_a_variable_outside_the_model(tmp_path):
+    def create():
+        with tfdist.HierarchicalStrategy().scope():
+            factor = tf.Variable(1.0, trainable=False)
+            model = mlp()
+            model.compile(sgd(), lambda y, p: factor * tf.reduce_mean((y - p) ** 2, -1))
+        return model, factor
+
+    with in_one_process():
+        model, factor = create()
+        fit(model, tmp_path, epochs=1)
+        factor.assign(0.5)
+        fit(model, tmp_path, epochs=2)
+        assert factor.numpy() == 0.5
+        model, factor = create()  # as by a notebook's cell that is run again
+        fit(model, tmp_path, epochs=3)
+        assert factor.numpy() == 0.5
 
 
 @pytest.mark.slow

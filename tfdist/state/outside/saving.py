@@ -120,8 +120,13 @@ class SavedOutside:
         }
         return shards_of(variables, optimizers, group, single), about
 
-    def load(self, checkpoint: Checkpoint, store: StateStore, *, may_lack: bool) -> None:
-        """Loads what `save` has returned. This is a collective: every rank must call it."""
+    def load(
+        self, checkpoint: Checkpoint, store: StateStore, *, may_lack: bool, keeps_values: bool
+    ) -> None:
+        """Loads what `save` has returned. This is a collective: every rank must call it.
+
+        With `keeps_values`, the variables are only found, so that the next save holds them too.
+        """
         entries: list[_Entry] = checkpoint.about.get("outside", [])
         found = OutsideState.at(self._model, (entry["path"] for entry in entries))
         missing = [
@@ -130,6 +135,8 @@ class SavedOutside:
         if missing and not may_lack:
             raise _missing_error(missing)
         self._state = found.without(self._excluded_variables())
+        if keeps_values:
+            return
         for entry in entries:
             holder = self._state.holders.get(tuple(entry["path"]))
             if holder is None:
