@@ -279,9 +279,9 @@ class CheckpointAndResume(ControlCallback):
 
         if not self.allow_changes:
             from_chief(runner.group, check_run)
-            identity.check_weights(checkpoint.about)
+            identity.fits.check_weights(checkpoint.about)
         identity.begin(checkpoint.about)
-        self._has_later_fit = identity.may_be_of_later_fit(checkpoint.about)
+        self._has_later_fit = identity.fits.may_be_of_later_fit(checkpoint.about)
         self._resumed = Resumption(
             self.model,
             checkpoint,
@@ -291,7 +291,7 @@ class CheckpointAndResume(ControlCallback):
             excluded_ids=ids_of_excluded(self._excluded),
         )
         self._resumed.report(directory, name, self._script)
-        if identity.continues_own_model and not self.allow_changes and runner.group.rank == 0:
+        if identity.fits.continues_own_model and not self.allow_changes and runner.group.rank == 0:
             notice(
                 _log,
                 "This `fit` continues the previous one in the same directory, so `epochs` counts "
@@ -527,8 +527,8 @@ class CheckpointAndResume(ControlCallback):
         self._script_state = ScriptState(
             self.model,
             self._excluded,
-            follows_own_fit=identity.follows_own_fit,
-            continues_own_model=identity.continues_own_model,
+            follows_own_fit=identity.fits.follows_own_fit,
+            continues_own_model=identity.fits.continues_own_model,
         )
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
@@ -629,7 +629,7 @@ class CheckpointAndResume(ControlCallback):
             self._resumed.after_train_end()
         self._save_final_weights()
         if self._identity is not None and not self._runner().group.is_joining:
-            self._identity.note_final_weights()
+            self._identity.fits.note_final_weights()
 
     def _save_final_weights(self) -> None:
         """Saves the weights that `EarlyStopping` has restored, so that a rerun ends with them."""

@@ -9,7 +9,7 @@ from unittest import mock
 
 import wrapt
 
-_MODULE = "tfdist.callbacks._parts.run_identity"
+_MODULE = "tfdist.callbacks._parts.fit_sequence"
 
 
 class _Forgetful(dict):
