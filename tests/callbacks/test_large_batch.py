@@ -69,6 +69,7 @@ def check_method(method):
     assert "mae" in model.history.history
 
 
+@pytest.mark.slow(except_for=["lars", "ramp"])
 @pytest.mark.every_stack
 @pytest.mark.parametrize("method", ["scaling", "lars", "ramp", "dgc"])
 def test_a_method_equals_its_parts(method):
@@ -83,6 +84,7 @@ def test_each_method_on_two_ranks():
             check_method(method)
 
 
+@pytest.mark.slow
 def test_the_size_of_the_run_is_that_of_any_input(caplog):
     caplog.set_level(logging.INFO, "tfdist")
 
@@ -140,7 +142,7 @@ def test_arguments_and_the_scripts_own_parts_take_precedence():
     assert model.optimizer.trust_coefficient == 0.05
 
 
-@pytest.mark.slow(except_for=["lars"])
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["lars", "ramp", "dgc"])
 def test_a_resumed_run_keeps_its_values(method, tmp_path):
     def stop(epoch, logs):
@@ -164,6 +166,7 @@ def test_a_resumed_run_keeps_its_values(method, tmp_path):
         assert getattr(longer.optimizer, name, 0) == pytest.approx(getattr(optimizer, name, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["scaling", "ramp"])
 def test_a_rollback_is_not_taken_for_the_decay(method):
     rollback = callbacks.RollbackOnDivergence()
@@ -173,6 +176,7 @@ def test_a_rollback_is_not_taken_for_the_decay(method):
     assert rollback.model is model
 
 
+@pytest.mark.slow
 @pytest.mark.every_stack
 @pytest.mark.parametrize("method", ["lars", "dgc"])
 def test_a_trial_leaves_no_values_to_the_next_fit(method):
@@ -185,6 +189,7 @@ def test_a_trial_leaves_no_values_to_the_next_fit(method):
         assert getattr(model.optimizer, name, 0) == pytest.approx(getattr(optimizer, name, 0))
 
 
+@pytest.mark.slow
 def test_more_epochs_are_no_change_of_the_script(tmp_path, caplog):
     with in_one_process():
         for epochs in (8, 12):

@@ -125,6 +125,7 @@ def summing():
     return model
 
 
+@pytest.mark.slow
 def test_ramp_with_steps_per_epoch():
     model = summing()
     endless = [rampable(samples().repeat(), 4).prefetch(3), rampable(samples(), 4).repeat()]
