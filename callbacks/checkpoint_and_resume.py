@@ -272,36 +272,24 @@ class CheckpointAndResume(ControlCallback):
         share_rules(self.model)
         self._script = script_settings(running_fit())
         checkpoint = adapt(stored, self.model, self.directory)
-
-        def check_run() -> None:
-            identity.check(checkpoint.about, is_over=is_over(checkpoint.about))
-            order.check_seeds(checkpoint.about, is_over=is_over(checkpoint.about))
-
-        if not self.allow_changes:
-            from_chief(runner.group, check_run)
-            identity.fits.check_weights(checkpoint.about)
-        identity.begin(checkpoint.about)
-        self._has_later_fit = identity.fits.may_be_of_later_fit(checkpoint.about)
-        self._resumed = Resumption(
-            self.model,
-            checkpoint,
-            shuffles,
-            order,
-            allows_changes=self.allow_changes,
-            excluded_ids=ids_of_excluded(self._excluded),
-        )
-        self._resumed.report(directory, name, self._script)
-        if identity.fits.continues_own_model and not self.allow_changes and runner.group.rank == 0:
-            notice(
-                _log,
-                "This `fit` continues the previous one in the same directory, so `epochs` counts "
-                "the epochs of both. A restart of the script will be refused; to avoid that, give "
-                "each `fit` a directory of its own.",
+        self._continue_run(checkpoint.about, identity, order)
+        if identity.fits.needs_no_checkpoint:
+            # Loading would undo what Keras does between two calls, such as resetting callbacks.
+            callback_states.restore([self], checkpoint.about["callbacks"])
+            self._saved = self._ended = _initial_epoch()
+        else:
+            self._resumed = Resumption(
+                self.model,
+                checkpoint,
+                shuffles,
+                order,
+                allows_changes=self.allow_changes,
+                excluded_ids=ids_of_excluded(self._excluded),
             )
-        self._saved = self._resumed.position.epoch
-        self._ended = self._resumed.position.epoch
-        if self._resumed.is_over:
-            return
+            self._resumed.report(directory, name, self._script)
+            self._saved = self._ended = self._resumed.position.epoch
+            if self._resumed.is_over:
+                return
 
         self._writer.continue_from(stored.about)
         try:
@@ -310,6 +298,30 @@ class CheckpointAndResume(ControlCallback):
             # A script may resume from a read-only directory, and leave `fit` before any save.
             if runner.group.rank == 0:
                 _log.warning("`fit` will fail, since it cannot save. %s", error)
+
+    def _continue_run(self, about: About, identity: RunIdentity, order: InputOrder) -> None:
+        """Makes this `fit` a part of a checkpoint's run, or raises. This is a collective."""
+        group = self._runner().group
+        fits = identity.fits
+        fits.compare_with_earlier_fit(about)
+
+        def check_run() -> None:
+            trains_nothing = is_over(about) and not fits.needs_no_checkpoint
+            identity.check(about, is_over=trains_nothing)
+            order.check_seeds(about, is_over=trains_nothing)
+
+        if not self.allow_changes:
+            from_chief(group, check_run)
+            fits.check_weights(about)
+        identity.begin(about)
+        self._has_later_fit = fits.may_be_of_later_fit(about)
+        if fits.is_second_fit and not self.allow_changes and group.rank == 0:
+            notice(
+                _log,
+                "This `fit` continues the previous one in the same directory, so `epochs` counts "
+                "the epochs of both. A restart of the script will be refused; to avoid that, give "
+                "each `fit` a directory of its own.",
+            )
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, float] | None = None) -> None:
         self._epoch = epoch

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from tfdist._compat.calls import Call
 from tfdist.callbacks._parts.weight_changes import has_changed, weight_checksums, WeightChecksums
 from tfdist.cluster.settings import changes
+from tfdist.comm.process_group import ProcessGroup
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import About
 from tfdist.state.checkpoint_reader import from_chief
@@ -53,11 +54,14 @@ class FitSequence:
     Attributes:
         follows_own_fit: Whether the checkpoint is from the end of this process's previous `fit`.
         continues_own_model: Whether that `fit` has also trained the same model object.
+        needs_no_checkpoint: Whether, in addition, `initial_epoch` is where that `fit` has ended.
+            The script then continues by itself, as it would in plain Keras.
     """
 
     def __init__(self, call: Call, directory: str, settings: dict[str, object]) -> None:
         self.follows_own_fit = False
         self.continues_own_model = False
+        self.needs_no_checkpoint = False
         self._call = call
         self._directory = directory
         # A joining worker knows neither of these two.
@@ -71,6 +75,11 @@ class FitSequence:
             epochs=int(call.arguments["epochs"]),
         )
 
+    @property
+    def is_second_fit(self) -> bool:
+        """Whether this call is the first of its run to continue a finished one's model."""
+        return self.continues_own_model and len(self._fit.finished_before) == 1
+
     def describe(self) -> About:
         """Returns what a checkpoint stores among the facts of its run."""
         return {
@@ -82,6 +91,23 @@ class FitSequence:
     def earlier(self, about: About) -> Fit | None:
         """Returns the last call of this process in the checkpoint's run; None after a restart."""
         return _earlier_fits.get(self._key(id_of(about)))
+
+    def compare_with_earlier_fit(self, about: About) -> None:
+        """Sets the public attributes for a checkpoint. This is a collective."""
+        earlier = self.earlier(about)
+        follows = is_same_model = False
+        if earlier is not None and earlier.has_finished:
+            follows = place_of(about) <= (earlier.epochs, 0)
+            is_same_model = earlier.model() is self._call.model
+        # A worker that has joined the previous `fit` has no record of it.
+        follows, is_same_model = from_chief(self._group(), lambda: (follows, is_same_model))
+        self.follows_own_fit = follows
+        self.continues_own_model = follows and is_same_model
+        self.needs_no_checkpoint = (
+            self.continues_own_model
+            and place_of(about) == (self._fit.initial_epoch, 0)
+            and self._fit.initial_epoch < self._fit.epochs
+        )
 
     def check(self, about: About, *, is_over: bool) -> None:
         """Raises `CheckpointError` if a checkpoint belongs to another call of the script."""
@@ -107,17 +133,23 @@ class FitSequence:
 
     def _check_not_of_later_fit(self, about: About) -> None:
         """Raises if a restarted script would take a later call's weights for this call's result."""
-        if self._fit.epoch_range in about.get("run", {}).get("finished_fits", ()):
-            raise CheckpointError(
-                "This `fit` has finished before, and a later `fit` of the script has replaced its "
-                "checkpoints, so it would end with the wrong weights. If the script does not "
-                "evaluate, save or change the model between the two, pass allow_changes=True. "
-                "Otherwise skip this call and the code that uses its result. In a new run, give "
-                "each `fit` a directory of its own.",
-                directory=self._directory,
-                initial_epoch=self._fit.initial_epoch,
-                epochs=self._fit.epochs,
+        if self._fit.epoch_range not in about.get("run", {}).get("finished_fits", ()):
+            return
+        remedy = "Skip this call and the code that uses its result."
+        # A call that has stopped early would go on to train the later call's epochs.
+        if place_of(about) >= (self._fit.epochs, 0):
+            remedy += (
+                " Or pass allow_changes=True, if the script does not evaluate, save or change the "
+                "model between its calls, and none of them stops early."
             )
+        raise CheckpointError(
+            "This `fit` has finished before, and a later `fit` of the script has replaced its "
+            f"checkpoints, so it would end with the wrong weights. {remedy} In a new run, give "
+            "each `fit` a directory of its own.",
+            directory=self._directory,
+            initial_epoch=self._fit.initial_epoch,
+            epochs=self._fit.epochs,
+        )
 
     def _check_earlier_phases(self, about: About) -> None:
         """Raises if the model has now been trained otherwise before this run began."""
@@ -157,12 +189,11 @@ class FitSequence:
 
         This is a collective: every rank must call it.
         """
-        if not self._compare_with_earlier_fit(about)[1]:
+        if self.needs_no_checkpoint or not self.continues_own_model:
             return
-        model = self._call.model
         earlier = self.earlier(about)
         before = earlier.final_weights if earlier is not None else {}
-        if has_changed(before, model, runner_of(model.distribute_strategy).group):
+        if has_changed(before, self._call.model, self._group()):
             raise CheckpointError(
                 "The model's weights have changed since the previous `fit` in this directory, and "
                 "its checkpoint would replace them. To train the changed weights, give this `fit` "
@@ -170,40 +201,35 @@ class FitSequence:
                 directory=self._directory,
             )
 
-    def begin(self, run_id: str, about: About | None) -> None:
-        """Adds this call to a run, with the checkpoint that it resumes. This is a collective."""
-        if about is not None:
-            self.follows_own_fit, self.continues_own_model = self._compare_with_earlier_fit(about)
-            self._earlier_phases = about.get("run", {}).get("earlier_phases", {})
-        self._earlier_phases = self._phases_before(run_id) or self._earlier_phases
+    def begin(self, own_id: str, about: About | None) -> str:
+        """Adds this call to a run, and returns that run's id. This is a collective.
+
+        Args:
+            own_id: The id that this rank proposes; rank 0's is taken.
+            about: The metadata of the checkpoint that the call continues, if any.
+        """
+        saved_phases = about.get("run", {}).get("earlier_phases", {}) if about else {}
+        phases = self._phases_before(own_id) or saved_phases
+        # In an elastic job, any rank may come to write these.
+        run_id, self._earlier_phases = from_chief(self._group(), lambda: (own_id, phases))
         earlier = _earlier_fits.get(self._key(run_id))
         self._is_first_fit = earlier is None
         if earlier is not None:
             finished = [earlier.epoch_range] if earlier.has_finished else []
             self._fit.finished_before = earlier.finished_before + finished
         _earlier_fits[self._key(run_id)] = self._fit
-
-    def _compare_with_earlier_fit(self, about: About) -> tuple[bool, bool]:
-        """Returns `follows_own_fit` and `continues_own_model`. This is a collective."""
-        earlier = self.earlier(about)
-        follows = is_same_model = False
-        if earlier is not None and earlier.has_finished:
-            follows = place_of(about) <= (earlier.epochs, 0)
-            is_same_model = earlier.model() is self._call.model
-        # A worker that has joined the previous `fit` has no record of it.
-        group = runner_of(self._call.model.distribute_strategy).group
-        follows, is_same_model = from_chief(group, lambda: (follows, is_same_model))
-        return follows, follows and is_same_model
+        return run_id
 
     def note_final_weights(self) -> None:
         """Notes the weights with which this `fit` ends. This is a collective."""
-        model = self._call.model
-        group = runner_of(model.distribute_strategy).group
-        self._fit.final_weights = weight_checksums(model, group)
+        self._fit.final_weights = weight_checksums(self._call.model, self._group())
 
     def finish(self, final_rates: list[float]) -> None:
         self._fit.has_finished = True
         self._fit.final_rates = final_rates
+
+    def _group(self) -> ProcessGroup:
+        return runner_of(self._call.model.distribute_strategy).group
 
     def _key(self, run: str) -> tuple[str, str]:
         return os.path.realpath(self._directory), run

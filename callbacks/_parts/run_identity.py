@@ -95,7 +95,7 @@ class RunIdentity:
         self._check_within_epochs(about)
         if is_over:
             self._check_same_training(about, compares_model=earlier is None)
-        else:
+        elif not self.fits.needs_no_checkpoint:
             self._check_rates(about, earlier)
 
     def _difference_of_data(self, about: About) -> str:
@@ -192,7 +192,7 @@ class RunIdentity:
         if about is not None:
             self._id = id_of(about)
             job_seeds.note_resumption()
-        self.fits.begin(self._id, about)
+        self._id = self.fits.begin(self._id, about)
 
     def finish(self) -> None:
         self.fits.finish(_constant_rates(self._call.model))

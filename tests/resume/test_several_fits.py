@@ -1,5 +1,8 @@
 """Calls of `fit` that share a directory never get each other's weights silently."""
 
+import os
+import signal
+
 import keras
 import numpy as np
 import pytest
@@ -56,9 +59,11 @@ def test_a_restart_does_not_give_the_first_fit_the_weights_of_the_second(
 
     with pytest.raises(InterruptedError):
         script()
-    with pytest.raises(CheckpointError, match=r"later `fit`.*allow_changes=True"):
+    with pytest.raises(CheckpointError, match="later `fit`") as refusal:
         script()
     assert len(results) == 1
+    # With that argument, a first call that has stopped early would train the second one's epochs.
+    assert ("allow_changes=True" in str(refusal.value)) == (patience == 9)
 
 
 @pytest.mark.slow
@@ -75,6 +80,27 @@ def test_a_later_phase_is_refused_after_an_earlier_one_has_changed(tmp_path):
         script(1, 3, "started over")
     with refused(CheckpointError, earlier_epochs_then=[1], earlier_epochs_now=[2]):
         script(2, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(keras.__version__ < "3", reason="elastic training needs Keras 3")
+@on_ranks(Layout(2, 1, "tensorflow", lost=(0,)))
+def test_phases_are_restarted_after_another_rank_has_become_rank_0():
+    strategy = tfdist.distribute()
+    first_rank = strategy.rank
+
+    def die(epoch, logs):
+        if first_rank == 0 and epoch == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    @in_one_process()
+    def script():
+        model = model_of(sgd, strategy)
+        first = fit(model, "first", epochs=1)
+        return first, fit(model, "second", keras.callbacks.LambdaCallback(die), epochs=3)
+
+    assert script() == ([0], [0, 1, 2])
+    assert script() == ([], [])
 
 
 @pytest.mark.slow
@@ -177,6 +203,15 @@ def test_changed_weights_are_found_on_all_ranks():
         "diloco": {"sync": tfdist.sync.DiLoCo(every_steps=3)},
     }.items():
         check_changed_weights(model_of(sgd, tfdist.HierarchicalStrategy(**settings)), name)
+
+    with in_one_process():
+        model = model_of(sgd, tfdist.HierarchicalStrategy(shard_weights=True))
+        fit(model, "last shard", epochs=1)
+        weights = model.get_weights()
+        weights[-1][-1] = 5
+        model.set_weights(weights)
+        with pytest.raises(CheckpointError, match="weights have changed"):
+            fit(model, "last shard", epochs=2)
 
     with tfdist.HierarchicalStrategy(pipelined=True).scope():
         pipeline = tfdist.pipeline.PipelineModel(mlp(), microbatches=2)
