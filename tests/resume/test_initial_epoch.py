@@ -83,20 +83,26 @@ def test_a_later_call_continues_as_in_plain_keras_on_shards():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash", [(2, 0), (2, 2), (3, 3)], ids=str)
-@pytest.mark.parametrize("is_dataset", [False, True], ids=["arrays", "dataset"])
-def test_a_restart_repeats_the_calls_on_shuffled_data(is_dataset, crash, tmp_path):
+@pytest.mark.parametrize(
+    ("is_dataset", "is_shared"),
+    [(False, True), (False, False), (True, False)],
+    ids=["arrays in one directory", "arrays", "dataset"],
+)
+def test_a_restart_repeats_the_calls_on_shuffled_data(is_dataset, is_shared, crash, tmp_path):
     @in_one_process()
     def script(folder, stop):
         model = model_of(lambda: keras.optimizers.Adam(0.05), dropout=keras.__version__ >= "3")
         x, y = some_data()
         data = {"x": x, "y": y, "batch_size": 10}
         if is_dataset:
-            data = {"x": tf.data.Dataset.from_tensor_slices((x, y)).shuffle(48, seed=3).batch(10)}
+            dataset = tf.data.Dataset.from_tensor_slices((x, y)).shuffle(48, seed=3).batch(10)
+            data = {"x": dataset, "shuffle": False}
         losses = []
         for start in (0, 2, 4):
-            callbacks = [CheckpointAndResume(folder, every_steps=2, allow_changes=True), stop]
+            directory = folder if is_shared else folder / str(start)
+            saving = CheckpointAndResume(directory, every_steps=2, allow_changes=is_shared)
             history = model.fit(
-                **data, initial_epoch=start, epochs=start + 2, verbose=0, callbacks=callbacks
+                **data, initial_epoch=start, epochs=start + 2, verbose=0, callbacks=[saving, stop]
             )
             losses += history.history["loss"]
         return losses, model.get_weights()

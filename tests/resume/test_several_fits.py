@@ -13,7 +13,7 @@ from tests.support.callbacks.checkpoint_and_resume import model_of, run, sgd, St
 from tests.support.errors import refused
 from tests.support.harness import Layout, on_ranks
 from tests.support.restarts import in_one_process
-from tests.support.training import mlp, some_data
+from tests.support.training import dense, mlp, some_data
 from tfdist.callbacks import CheckpointAndResume
 from tfdist.errors import CheckpointError
 
@@ -204,11 +204,13 @@ def test_changed_weights_are_found_on_all_ranks():
     }.items():
         check_changed_weights(model_of(sgd, tfdist.HierarchicalStrategy(**settings)), name)
 
+    with tfdist.HierarchicalStrategy(shard_weights=True).scope():
+        model = keras.Sequential([keras.Input((6,)), dense(40_000, 1), dense(1, 2)])
+        model.compile(keras.optimizers.SGD(1e-7), "mse")
     with in_one_process():
-        model = model_of(sgd, tfdist.HierarchicalStrategy(shard_weights=True))
         fit(model, "last shard", epochs=1)
         weights = model.get_weights()
-        weights[-1][-1] = 5
+        weights[0][-1, -1] = 5
         model.set_weights(weights)
         with pytest.raises(CheckpointError, match="weights have changed"):
             fit(model, "last shard", epochs=2)
