@@ -51,7 +51,7 @@ from tfdist.pipeline.draining import discard, drain
 from tfdist.state import callback_states
 from tfdist.state.checkpoint_file import About, Shard
 from tfdist.state.checkpoint_formats import adapt
-from tfdist.state.checkpoint_reader import from_chief, intact
+from tfdist.state.checkpoint_reader import Checkpoint, from_chief, intact
 from tfdist.state.checkpoint_writer import CheckpointWriter
 from tfdist.state.metric_state import metric_state
 from tfdist.state.position import TrainingPosition
@@ -188,6 +188,7 @@ class CheckpointAndResume(ControlCallback):
         self._ema: EmaWeights | None = None
         self._has_stopped_within_epoch = False
         self._resumed: Resumption | None = None
+        self._skipped_checkpoint: Checkpoint | None = None  # until the first epoch
         self._writer: CheckpointWriter | None = None
         self._shuffles: ShuffleState | None = None
         self._begun_at = -1
@@ -217,7 +218,7 @@ class CheckpointAndResume(ControlCallback):
         runner = self._runner()
         storage = storage_at(self.directory)
         self._begun_at = -1
-        self._resumed = None
+        self._resumed = self._skipped_checkpoint = None
         self._about = {}
         self._history = []
         self._saved = -1
@@ -276,6 +277,7 @@ class CheckpointAndResume(ControlCallback):
         if identity.fits.needs_no_checkpoint:
             # Loading would undo what Keras does between two calls, such as resetting callbacks.
             callback_states.restore([self], checkpoint.about["callbacks"])
+            self._skipped_checkpoint = checkpoint
             self._saved = self._ended = _initial_epoch()
         else:
             self._resumed = Resumption(
@@ -376,7 +378,7 @@ class CheckpointAndResume(ControlCallback):
             self.save_now(position)
             self._final_weights = self._weights()
         if self._identity is not None:
-            self._identity.finish()
+            self._identity.finish(self._ended)
         clear_resume_epoch(self.model)
 
     def on_stop_training(self) -> None:
@@ -428,7 +430,7 @@ class CheckpointAndResume(ControlCallback):
         """Finishes the background write when `fit` exits, without waiting for dead ranks."""
         writer = self._writer
         self._writer = None
-        self._resumed = None
+        self._resumed = self._skipped_checkpoint = None
         self._shuffles = None
         self._identity = self._order = self._script_state = None
         self._final_weights = []
@@ -542,6 +544,9 @@ class CheckpointAndResume(ControlCallback):
             follows_own_fit=identity.fits.follows_own_fit,
             continues_own_model=identity.fits.continues_own_model,
         )
+        if self._skipped_checkpoint is not None:
+            self._script_state.keep_saving(self._skipped_checkpoint)
+            self._skipped_checkpoint = None
         if self._resumed is not None:
             self._resumed.before_first_epoch(self._script_state)
             if self.restore_history:

@@ -34,6 +34,8 @@ class Fit:
     # The `epoch_range` of each call that has finished before this one, in the same run.
     finished_before: list[list[int]] = dataclasses.field(default_factory=list)
     has_finished: bool = False
+    # Where the call has ended. Until then, where it has begun if it has loaded no checkpoint.
+    handover_epoch: int | None = None
     final_rates: list[float] = dataclasses.field(default_factory=list)
     final_weights: WeightChecksums = dataclasses.field(default_factory=dict)
 
@@ -95,18 +97,16 @@ class FitSequence:
     def compare_with_earlier_fit(self, about: About) -> None:
         """Sets the public attributes for a checkpoint. This is a collective."""
         earlier = self.earlier(about)
-        follows = is_same_model = False
-        if earlier is not None and earlier.has_finished:
-            follows = place_of(about) <= (earlier.epochs, 0)
-            is_same_model = earlier.model() is self._call.model
+        place = place_of(about)
+        follows = continues = starts_there = False
+        if earlier is not None and place <= (earlier.epochs, 0):
+            is_at_handover = place == (earlier.handover_epoch, 0)
+            follows = earlier.has_finished or is_at_handover
+            continues = follows and earlier.model() is self._call.model
+            starts_there = is_at_handover and place[0] == self._fit.initial_epoch < self._fit.epochs
         # A worker that has joined the previous `fit` has no record of it.
-        follows, is_same_model = from_chief(self._group(), lambda: (follows, is_same_model))
-        self.follows_own_fit = follows
-        self.continues_own_model = follows and is_same_model
-        self.needs_no_checkpoint = (
-            self.continues_own_model
-            and place_of(about) == (self._fit.initial_epoch, 0)
-            and self._fit.initial_epoch < self._fit.epochs
+        self.follows_own_fit, self.continues_own_model, self.needs_no_checkpoint = from_chief(
+            self._group(), lambda: (follows, continues, continues and starts_there)
         )
 
     def check(self, about: About, *, is_over: bool) -> None:
@@ -217,6 +217,10 @@ class FitSequence:
         if earlier is not None:
             finished = [earlier.epoch_range] if earlier.has_finished else []
             self._fit.finished_before = earlier.finished_before + finished
+            if self.needs_no_checkpoint:
+                # If this call fails before it saves, the next one must not undo a change either.
+                self._fit.handover_epoch = self._fit.initial_epoch
+                self._fit.final_weights = earlier.final_weights
         _earlier_fits[self._key(run_id)] = self._fit
         return run_id
 
@@ -224,8 +228,9 @@ class FitSequence:
         """Notes the weights with which this `fit` ends. This is a collective."""
         self._fit.final_weights = weight_checksums(self._call.model, self._group())
 
-    def finish(self, final_rates: list[float]) -> None:
+    def finish(self, final_rates: list[float], finished_epochs: int) -> None:
         self._fit.has_finished = True
+        self._fit.handover_epoch = finished_epochs
         self._fit.final_rates = final_rates
 
     def _group(self) -> ProcessGroup:

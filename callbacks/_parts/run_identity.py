@@ -194,8 +194,8 @@ class RunIdentity:
             job_seeds.note_resumption()
         self._id = self.fits.begin(self._id, about)
 
-    def finish(self) -> None:
-        self.fits.finish(_constant_rates(self._call.model))
+    def finish(self, finished_epochs: int) -> None:
+        self.fits.finish(_constant_rates(self._call.model), finished_epochs)
 
     def _summarize(self) -> list[Part] | None:
         """Returns a summary of the training data; None on a rank that cannot become rank 0.

@@ -109,6 +109,16 @@ class ScriptState:
             keeps_values=self._continues_own_model,
         )
 
+    def keep_saving(self, checkpoint: Checkpoint) -> None:
+        """Makes later saves include all that a checkpoint holds, but loads no values.
+
+        This is a collective.
+        """
+        self._outside.load(checkpoint, self._runner.state, may_lack=True, keeps_values=True)
+        if ATTRIBUTES in checkpoint.shapes:
+            self._attributes = checkpoint.whole(ATTRIBUTES).tobytes()
+            callback_attributes.mark_changed(self._callbacks, self._attributes)
+
     def restore_callbacks(self, attributes: np.ndarray | None) -> None:
         """Loads the array of the callbacks' attributes, if the checkpoint has one."""
         if attributes is not None:

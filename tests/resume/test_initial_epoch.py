@@ -6,12 +6,13 @@ import pytest
 import tensorflow as tf
 
 import tfdist
-from tests.support.callbacks.checkpoint_and_resume import model_of, Stop
+from tests.support.callbacks.checkpoint_and_resume import model_of, sgd, Stop
 from tests.support.harness import Layout, on_ranks
 from tests.support.references import plain_reference
 from tests.support.restarts import in_one_process
 from tests.support.training import mlp, some_data
 from tfdist.callbacks import CheckpointAndResume
+from tfdist.errors import CheckpointError
 
 
 def best_weights(model, fit):
@@ -40,7 +41,18 @@ def changed_model(model, fit):
     return fit(initial_epoch=1, epochs=2)
 
 
-SCRIPTS = [best_weights, moving_average, reset_callback, changed_model]
+def repeated_call(model, fit):
+    def fail(epoch, logs):
+        raise InterruptedError
+
+    fit(epochs=1)
+    model.set_weights([weight / 2 for weight in model.get_weights()])
+    with pytest.raises(InterruptedError):
+        fit(keras.callbacks.LambdaCallback(on_epoch_begin=fail), initial_epoch=1, epochs=2)
+    return fit(initial_epoch=1, epochs=2)
+
+
+SCRIPTS = [best_weights, moving_average, reset_callback, changed_model, repeated_call]
 
 
 def train(script, create_callbacks=list):
@@ -114,3 +126,56 @@ def test_a_restart_repeats_the_calls_on_shuffled_data(is_dataset, is_shared, cra
     np.testing.assert_allclose(losses, expected_losses, atol=1e-6)
     for weight, expected in zip(weights, expected_weights, strict=True):
         np.testing.assert_allclose(weight, expected, atol=1e-6)
+
+
+def fit(model, folder, *others, allow_changes=False, **arguments):
+    callbacks = [CheckpointAndResume(folder, allow_changes=allow_changes), *others]
+    return model.fit(*some_data(), batch_size=12, verbose=0, callbacks=callbacks, **arguments)
+
+
+@pytest.mark.slow
+def test_a_failed_call_does_not_let_the_next_undo_a_change(tmp_path):
+    with in_one_process():
+        model = model_of(sgd)
+        fit(model, tmp_path, epochs=1)
+        model.set_weights([weight / 2 for weight in model.get_weights()])
+        with pytest.raises(InterruptedError):
+            fit(model, tmp_path, Stop(1, 1), initial_epoch=1, epochs=2)
+        with pytest.raises(CheckpointError, match="weights have changed"):
+            fit(model, tmp_path, epochs=2)
+
+
+@pytest.mark.slow
+def test_an_earlier_initial_epoch_goes_back_to_its_checkpoint(tmp_path):
+    with in_one_process():
+        model = model_of(sgd)
+        losses = fit(model, tmp_path, epochs=2).history["loss"]
+        max(tmp_path.glob("*.tfdist")).unlink()
+        history = fit(model, tmp_path, initial_epoch=1, epochs=2)
+    assert history.history["loss"] == pytest.approx(losses[1:])
+
+
+class DropOnce(keras.callbacks.Callback):
+    has_dropped = False
+
+    def on_epoch_begin(self, epoch, logs=None):
+        if not self.has_dropped:
+            self.model.optimizer.learning_rate = self.model.optimizer.learning_rate.numpy() / 10
+            self.has_dropped = True
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_later_checkpoints_hold_what_only_the_first_call_has_changed():
+    @in_one_process()
+    def script(stop, **settings):
+        model = model_of(lambda: keras.optimizers.SGD(0.1))
+        dropping = DropOnce()
+        fit(model, "run", dropping, epochs=1, **settings)
+        fit(model, "run", dropping, stop, initial_epoch=1, epochs=4, **settings)
+        return model
+
+    with pytest.raises(InterruptedError):
+        script(Stop(2, 1))
+    model = script(Stop(99, 0), allow_changes=True)
+    assert model.optimizer.learning_rate.numpy() == pytest.approx(0.01)

@@ -165,14 +165,33 @@ def restore(
 
     With `keeps_numbers`, closures and globals keep their present values.
     """
+    numbers, attributes = _decode(callbacks, data)
+    callback_numbers.restore(_numbers_of(callbacks), numbers, keeps_values=keeps_numbers)
+    for callback, changes in attributes:
+        _restore(callback, parts_of(callback, callbacks), changes)
+
+
+def mark_changed(callbacks: Sequence[keras.callbacks.Callback], data: bytes) -> None:
+    """Makes `save` include the parts that are in an earlier result, with their present values."""
+    numbers, attributes = _decode(callbacks, data)
+    callback_numbers.restore(_numbers_of(callbacks), numbers, keeps_values=True)
+    for callback, changes in attributes:
+        _tracked(callback).changed.update(changes)
+
+
+def _decode(
+    callbacks: Sequence[keras.callbacks.Callback], data: bytes
+) -> tuple[callback_numbers.Saved, list[tuple[keras.callbacks.Callback, dict[Path, object]]]]:
+    """Returns the saved closures and globals, and each callback with its saved attributes."""
     left = cast(list[tuple[str, dict[Path, object]]], loads(data, TENSOR_CODECS) if data else [])
     numbers = cast(callback_numbers.Saved, dict(left).get(_NUMBERS, {}))
-    callback_numbers.restore(_numbers_of(callbacks), numbers, keeps_values=keeps_numbers)
+    attributes = []
     for callback in filter(_is_tracked, callbacks):
         names = [name for name, _ in left]
         if type(callback).__name__ in names:
             _, changes = left.pop(names.index(type(callback).__name__))
-            _restore(callback, parts_of(callback, callbacks), changes)
+            attributes.append((callback, changes))
+    return numbers, attributes
 
 
 def _numbers_of(callbacks: Sequence[keras.callbacks.Callback]) -> list[callback_numbers.Numbers]:
