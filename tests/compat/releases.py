@@ -9,6 +9,8 @@ from tfdist._compat.keras_version import KERAS_3
 
 FIXTURES = pathlib.Path(__file__).parent / "fixtures"
 RELEASES = sorted({path.name.partition("-")[0] for path in FIXTURES.glob("*.zip")})
+# Release 2.0.0 has changed the defaults of DGC, pipelines and batch normalization.
+WITH_OLD_DEFAULTS = [release for release in RELEASES if release.startswith(("0.", "1."))]
 # Arguments of Keras's own layers and initializers, which releases before 3.15 may not know.
 NEWER_ARGUMENTS = ("input_axes", "output_axes", "quantization_config", "optional", "ragged")
 

@@ -14,7 +14,7 @@ import tensorflow as tf
 
 import tfdist
 from tests.compat import cases, feature_cases, format_cases
-from tests.compat.releases import archive, RELEASES, unpack
+from tests.compat.releases import archive, RELEASES, unpack, WITH_OLD_DEFAULTS
 from tests.support.harness import Layout, on_ranks
 from tfdist.errors import CheckpointError
 from tfdist.state.checkpoint_file import FORMAT
@@ -113,7 +113,9 @@ def test_two_ranks_resume_from_the_first_release_and_from_new_formats():
 @pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_two_ranks_resume_from_later_releases():
-    assert_two_ranks_resume(RELEASES[1:], tfdist.HierarchicalStrategy(sync_batch_norm=False))
+    for release in RELEASES[1:]:
+        settings = {"sync_batch_norm": False} if release in WITH_OLD_DEFAULTS else {}
+        assert_two_ranks_resume([release], tfdist.HierarchicalStrategy(**settings))
 
 
 def assert_each_feature_resumes(releases):

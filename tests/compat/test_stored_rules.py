@@ -5,7 +5,7 @@ import pytest
 
 import tfdist
 from tests.compat import cases
-from tests.compat.releases import RELEASES, unpack
+from tests.compat.releases import unpack, WITH_OLD_DEFAULTS
 from tests.support.errors import refused
 from tests.support.pipeline.pipeline_model import assert_close
 from tests.support.state.stored import files, load, save
@@ -95,7 +95,7 @@ def test_weights_with_the_state_of_another_rule_need_the_argument(tmp_path, argu
         built().load_weights(path)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITH_OLD_DEFAULTS)
 def test_a_saved_dgc_keeps_the_rule_of_the_paper(release, tmp_path):
     model = keras.models.load_model(unpack(release, tmp_path) / "dgc.keras")
     assert model.optimizer.flush_momentum is False
@@ -106,7 +106,7 @@ def test_a_saved_pipeline_keeps_the_earlier_default():
     assert cases.compiled(PipelineModel.from_config(config), cases.sgd()).schedule == "spectrain"
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITH_OLD_DEFAULTS)
 def test_a_pipeline_checkpoint_of_a_release_needs_a_named_schedule(release, tmp_path):
     folder = unpack(release, tmp_path) / "checkpoints" / "pipeline"
     with refused(CheckpointError, stored_schedule=None):
