@@ -94,6 +94,7 @@ def test_a_later_call_continues_as_in_plain_keras_on_shards():
 
 
 @pytest.mark.slow
+@pytest.mark.every_stack(only=["dataset-(2, 2)"])
 @pytest.mark.parametrize("crash", [(2, 0), (2, 2), (3, 3)], ids=str)
 @pytest.mark.parametrize(
     ("is_dataset", "is_shared"),
@@ -149,9 +150,9 @@ def test_a_failed_call_does_not_let_the_next_undo_a_change(tmp_path):
 def test_an_earlier_initial_epoch_goes_back_to_its_checkpoint(tmp_path):
     with in_one_process():
         model = model_of(sgd)
-        losses = fit(model, tmp_path, epochs=2).history["loss"]
+        losses = fit(model, tmp_path, epochs=2, shuffle=False).history["loss"]
         max(tmp_path.glob("*.tfdist")).unlink()
-        history = fit(model, tmp_path, initial_epoch=1, epochs=2)
+        history = fit(model, tmp_path, initial_epoch=1, epochs=2, shuffle=False)
     assert history.history["loss"] == pytest.approx(losses[1:])
 
 
