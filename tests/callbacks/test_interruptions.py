@@ -313,7 +313,9 @@ def test_a_switch_to_or_from_a_schedule_shifts_no_variable(tmp_path, monkeypatch
 
     start("alone", 0.1, 1, has_second=False)
     assert start("alone", schedule, 2, has_second=False) == [1]
-    with refused(CheckpointError, missing_variable=...):
+    # Keras 2 keeps a schedule's latest value in a variable, so its checkpoint lacks none.
+    facts = {"missing_variable": ...} if keras.__version__ >= "3" else {"has_schedule": False}
+    with refused(CheckpointError, **facts):
         start("alone", 0.1, 3, has_second=False)
 
     start("current", 0.1, 1)
