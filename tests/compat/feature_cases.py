@@ -1,9 +1,11 @@
-"""Trainings on two ranks with the features that 1.0.0 added, each of which has state of its own in
+"""Trainings on two ranks with the features that 0.1.0 lacked, each of which has state of its own in
 a checkpoint.
 
 A case that a release has stored must not change: add another.
 """
 
+from collections.abc import Callable
+from typing import NamedTuple
 from unittest import mock
 
 import keras
@@ -47,29 +49,50 @@ def federated():
     )
 
 
-# The strategy's arguments, and the model.
+def large_batch():
+    """Its values depend on the number of epochs, so a longer run has them only from the file."""
+    return [tfdist.callbacks.LargeBatch("lars")]
+
+
+class Feature(NamedTuple):
+    """The makers of a training's parts, and the first release that has stored it."""
+
+    settings: Callable  # the strategy's arguments
+    model: Callable
+    callbacks: Callable = list
+    since: tuple[int, int, int] = (1, 0, 0)
+
+
 FEATURES = {
-    "diloco": (lambda: {"sync": tfdist.sync.DiLoCo(2)}, adam),
-    "federated": (lambda: {"sync": federated()}, sgd),
-    "powersgd": (lambda: {"compression": tfdist.compression.PowerSGD(rank=1)}, wide),
-    "sharded": (lambda: {"shard_optimizer": True}, adam),
-    "kfac": (dict, kfac),
-    "spectrain": (lambda: {"pipelined": 2}, spectrain),
+    "diloco": Feature(lambda: {"sync": tfdist.sync.DiLoCo(2)}, adam),
+    "federated": Feature(lambda: {"sync": federated()}, sgd),
+    "powersgd": Feature(lambda: {"compression": tfdist.compression.PowerSGD(rank=1)}, wide),
+    "sharded": Feature(lambda: {"shard_optimizer": True}, adam),
+    "kfac": Feature(dict, kfac),
+    "spectrain": Feature(lambda: {"pipelined": 2}, spectrain),
+    "large_batch": Feature(dict, sgd, large_batch, since=(2, 0, 0)),
 }
+
+
+def features_of(release):
+    """Returns the names of the trainings that a release stores."""
+    version = tuple(map(int, release.split(".")))
+    return [name for name, feature in FEATURES.items() if feature.since <= version]
 
 
 def train(name, folder, epochs):
     """Starts or resumes a training; returns the epochs that it ran, and its weights."""
     from mpi4py import MPI
 
-    settings, create_model = FEATURES[name]
+    feature = FEATURES[name]
     # Compression applies between hosts only.
     with mock.patch("socket.gethostname", return_value=f"host{MPI.COMM_WORLD.rank}"):
-        strategy = tfdist.HierarchicalStrategy(**settings())
+        strategy = tfdist.HierarchicalStrategy(**feature.settings())
     with strategy.scope():
-        model = create_model()
+        model = feature.model()
     data = None if name == "federated" else cases.dataset()
     resume = tfdist.callbacks.CheckpointAndResume(folder, keep=1)
     resume.restore_history = False  # the first releases, which run this too, have no such argument
-    history = model.fit(data, epochs=epochs, shuffle=False, verbose=0, callbacks=[resume])
+    callbacks = [resume, *feature.callbacks()]
+    history = model.fit(data, epochs=epochs, shuffle=False, verbose=0, callbacks=callbacks)
     return {"epochs": history.epoch, "weights": cases.weights_of(model)}

@@ -123,7 +123,7 @@ def assert_each_feature_resumes(releases):
     tf.get_logger().addHandler(logged := logging.handlers.BufferingHandler(10**6))
     for release in releases:
         folder = unpack(f"features/{release}", f"{release}-{rank}")
-        for name in feature_cases.FEATURES:
+        for name in feature_cases.features_of(release):
             actual = feature_cases.train(name, folder / name, 3)
             assert actual["epochs"] == [2]
             assert_close(
@@ -165,6 +165,6 @@ def test_every_callback_is_in_the_stored_training(tmp_path):
     public = {name for name, _ in inspect.getmembers(tfdist.callbacks, inspect.isclass)}
     assert public - {type(callback).__name__ for callback in cases.every_callback(tmp_path)} == {
         "CheckpointAndResume",
-        "LargeBatch",  # no release has stored its state yet
+        "LargeBatch",  # it excludes some of the others, so feature_cases.py has it
         "RankZeroOnly",  # it has no state of its own
     }

@@ -83,7 +83,7 @@ def write_features(out, is_chief):
     import tfdist
     from tests.compat import feature_cases
 
-    for name in feature_cases.FEATURES:
+    for name in feature_cases.features_of(tfdist.__version__):
         folder = out / name
         copy = out.parent / "resumed features" / name
         feature_cases.train(name, folder, 2)
