@@ -13,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.eager import context
 
+from tfdist._compat.behavior import keras_behavior
 from tfdist._compat.calls import Call
 from tfdist.callbacks._parts.run_identity import declared_batch_size, seeds_advice
 from tfdist.comm.process_group import group_of
@@ -22,7 +23,7 @@ from tfdist.data.datasets.dataset import RankDataset
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.python.torch_loaders import has_any_order, has_custom_order, has_unsaved_generator
-from tfdist.data.randomness.iteration_count import reshuffles_of, shuffles_of
+from tfdist.data.randomness.iteration_count import reshuffles_of, shuffles_of, times_shuffled
 from tfdist.data.randomness.unseeded import draws_by_pass
 from tfdist.data.route import Kind
 from tfdist.data.routing import kind_of_input
@@ -55,6 +56,8 @@ class InputOrder:
         self._iterator: object = None
         self._generators: np.ndarray | None = None  # when the pass began
         self._per_rank = self._gather_per_rank()
+        self._initial_epoch = int(call.arguments.get("initial_epoch") or 0)
+        self._earlier_iterators = self._count_earlier_iterators()
 
     def before_step(self) -> None:
         """Records the global random generators' state when a pass over Python input begins."""
@@ -74,6 +77,8 @@ class InputOrder:
         order = {**self._fixed, "generators": None, "last_batch": None, "per_rank": self._per_rank}
         order["is_repeatable"] = self._is_repeatable(position.epoch)
         order["is_reshuffled"] = is_reshuffled
+        order["initial_epoch"] = self._initial_epoch
+        order["earlier_iterators"] = self._earlier_iterators
         if position.read and self._generators is not None:
             order["generators"] = base64.b64encode(self._generators.tobytes()).decode()
             order["last_batch"] = self._last_batch()
@@ -94,6 +99,8 @@ class InputOrder:
         """Returns why this job cannot repeat the order of the pass that a checkpoint is from.
 
         Returns "" if it can, given the same seeds. `check_seeds` compares the seeds.
+
+        This is a collective: every rank must call it.
         """
         if not about["place"]["read"]:
             return ""
@@ -118,7 +125,29 @@ class InputOrder:
                     "the DataLoader has `in_order=False`, or shuffles with a generator of its own"
                 )
             return "the data is shuffled before `tfdist.distribute()`, or without that call"
+        return self._why_begins_otherwise(order) if about["place"]["step"] else ""
+
+    def _why_begins_otherwise(self, order: About) -> str:
+        """Returns why this `fit` counts its passes from another start than a checkpoint's did."""
+        has_other_start = order.get("initial_epoch", self._initial_epoch) != self._initial_epoch
+        if has_other_start and keras_behavior().reads_from_initial_epoch:
+            return "`initial_epoch` has changed"
+        saved = order.get("earlier_iterators")
+        # A script may look at its data on one rank only.
+        group = group_of(self._call.model.distribute_strategy)
+        if saved and saved != from_chief(group, lambda: self._earlier_iterators):
+            return (
+                "before this `fit`, the script or another `fit` has iterated the shuffled dataset "
+                "more or less often than in the first run"
+            )
         return ""
+
+    def _count_earlier_iterators(self) -> list[int]:
+        """Returns how often each shuffle of the training data was iterated before this `fit`."""
+        if self._kind is not Kind.DATASET:
+            return []
+        own = self._call.epochs.iterators_made()
+        return sorted(times_shuffled(shuffle) - own for shuffle in reshuffles_of(self._x))
 
     def check_seeds(self, about: About, *, is_over: bool) -> None:
         """Raises `CheckpointError` if a checkpoint's pass was shuffled with other seeds."""

@@ -141,7 +141,7 @@ def test_a_failed_call_does_not_let_the_next_undo_a_change(tmp_path):
         fit(model, tmp_path, epochs=1)
         model.set_weights([weight / 2 for weight in model.get_weights()])
         with pytest.raises(InterruptedError):
-            fit(model, tmp_path, Stop(1, 1), initial_epoch=1, epochs=2)
+            fit(model, tmp_path, Stop(1, 0), initial_epoch=1, epochs=2)
         with pytest.raises(CheckpointError, match="weights have changed"):
             fit(model, tmp_path, epochs=2)
 

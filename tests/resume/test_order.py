@@ -188,6 +188,65 @@ def test_an_epoch_is_repeated_with_another_batch_size(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("looks", [(0, 1), (1, 0)], ids=str)
+def test_an_epoch_is_repeated_if_the_script_has_iterated_its_data_otherwise(looks, tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for count, stop in zip(looks, ((1, 3), None), strict=True):
+        data = shuffled(1)
+        for _ in range(count):
+            next(iter(data["x"]))
+        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_a_retry_on_the_same_shuffled_dataset_goes_back_or_is_refused():
+    strategy = tfdist.HierarchicalStrategy()
+    data = shuffled(1)
+    train(strategy, "kept", data, stop=(1, 3), keep=9)
+    assert train(strategy, "kept", data) == [3] * SAMPLES
+
+    train(strategy, "deleted", data, stop=(1, 3))
+    with pytest.raises(CheckpointError, match="more or less often"):
+        train(strategy, "deleted", data)
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack(only=["shuffled"])
+@pytest.mark.parametrize("kind", ["shuffled", "arrays"])
+def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+        keras.utils.set_random_seed(1)
+        data = shuffled(1) if kind == "shuffled" else arrays()
+        data["initial_epoch"] = initial_epoch
+        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_endless", [False, True], ids=["finite", "endless"])
+def test_a_later_phase_resumes_on_the_dataset_of_the_first(is_endless, tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+
+    def script(folder, stop):
+        data = shuffled(1) | {"validation_data": (IDS, TARGETS)}
+        if is_endless:
+            data |= {"x": data["x"].repeat(), "steps_per_epoch": 6}
+        next(iter(data["x"]))
+        stopping = keras.callbacks.EarlyStopping("loss", mode="max")
+        train(strategy, folder / "first", data, epochs=5, others=[stopping])
+        return train(strategy, folder / "second", data, stop=stop)
+
+    script(tmp_path, (1, 4))
+    counts = script(tmp_path, None)
+    assert sum(counts) == 3 * SAMPLES
+    # An endless shuffle's order also depends on how far the first phase has read ahead.
+    assert is_endless or counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
 def test_an_epoch_is_repeated_if_keras_alone_shuffles(tmp_path):
     strategy = tf.distribute.get_strategy()
     train(strategy, tmp_path, shuffled(1), stop=(1, 4))

@@ -34,6 +34,8 @@ class Behavior:
     """A `PyDataset` has the hook `on_epoch_begin`, and not only `on_epoch_end`."""
     reshuffles_after_callbacks: bool
     """A `PyDataset` ends its epoch only after the callbacks have ended theirs."""
+    reads_from_initial_epoch: bool
+    """An epoch's order of arrays and endless data depends on `initial_epoch`."""
 
     # Optimizers.
     applies_scaled_gradients: bool
@@ -65,6 +67,7 @@ _OF_KERAS_3 = Behavior(
     reads_grain=True,
     calls_on_epoch_begin=True,
     reshuffles_after_callbacks=False,
+    reads_from_initial_epoch=False,
     applies_scaled_gradients=True,
     works_with_horovod_optimizer=False,
     sgd_always_has_velocity=False,
@@ -84,6 +87,7 @@ _OF_KERAS_2 = Behavior(
     reads_grain=False,
     calls_on_epoch_begin=False,
     reshuffles_after_callbacks=True,
+    reads_from_initial_epoch=True,
     applies_scaled_gradients=False,
     works_with_horovod_optimizer=True,
     sgd_always_has_velocity=True,

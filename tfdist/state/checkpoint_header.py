@@ -150,6 +150,8 @@ _ORDER = _record(
         "generators": _optional(_is_random_state),
         "last_batch": _optional(_NUMBERS),
     },
+    initial_epoch=_COUNT,
+    earlier_iterators=_list_of(_is(int)),
     per_rank=_list_of(
         _record(
             {

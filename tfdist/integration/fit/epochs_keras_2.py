@@ -142,7 +142,7 @@ class Epochs(StepHooks, data_adapter.DataHandler):
             if not self._prepare_to_skip(steps):
                 self._dataset = self._dataset.skip(steps)
             position = position._replace(iterators=0)
-        elif position.epoch == self._initial_epoch:
+        elif position.epoch == self._initial_epoch and position.iterators <= 1:
             # No pass has ended, and Keras creates the first epoch's iterators as it did before.
             position = position._replace(iterators=0)
         elif position.iterators and not self.iterators_made(1):
