@@ -125,22 +125,31 @@ class InputOrder:
                     "the DataLoader has `in_order=False`, or shuffles with a generator of its own"
                 )
             return "the data is shuffled before `tfdist.distribute()`, or without that call"
-        return self._why_begins_otherwise(order) if about["place"]["step"] else ""
+        return self._why_begins_otherwise(order) if self._is_epoch_one_pass else ""
 
     def _why_begins_otherwise(self, order: About) -> str:
         """Returns why this `fit` counts its passes from another start than a checkpoint's did."""
         has_other_start = order.get("initial_epoch", self._initial_epoch) != self._initial_epoch
-        if has_other_start and keras_behavior().reads_from_initial_epoch:
+        is_reshuffled_by_keras = self._kind is Kind.PY_DATASET or (
+            self._kind is Kind.ARRAYS and self._call.arguments.get("shuffle")
+        )
+        if has_other_start and is_reshuffled_by_keras and keras_behavior().reads_from_initial_epoch:
             return "`initial_epoch` has changed"
         saved = order.get("earlier_iterators")
         # A script may look at its data on one rank only.
         group = group_of(self._call.model.distribute_strategy)
         if saved and saved != from_chief(group, lambda: self._earlier_iterators):
             return (
-                "before this `fit`, the script or another `fit` has iterated the shuffled dataset "
-                "more or less often than in the first run"
+                "before this `fit`, the shuffled dataset was iterated more or less often than in "
+                "the first run, as by `next(iter(dataset))` or another `fit`"
             )
         return ""
+
+    @property
+    def _is_epoch_one_pass(self) -> bool:
+        """Whether going back to the start of an epoch also goes back to the start of its pass."""
+        steps = self._call.arguments.get("steps_per_epoch")
+        return not steps or (self._kind is Kind.DATASET and steps == int(self._x.cardinality()))
 
     def _count_earlier_iterators(self) -> list[int]:
         """Returns how often each shuffle of the training data was iterated before this `fit`."""

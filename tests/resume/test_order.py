@@ -188,11 +188,11 @@ def test_an_epoch_is_repeated_with_another_batch_size(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("looks", [(0, 1), (1, 0)], ids=str)
-def test_an_epoch_is_repeated_if_the_script_has_iterated_its_data_otherwise(looks, tmp_path):
+@pytest.mark.parametrize(("looks", "steps"), [((0, 1), None), ((1, 0), 6)], ids=str)
+def test_an_epoch_is_repeated_if_the_script_has_iterated_its_data_otherwise(looks, steps, tmp_path):
     strategy = tfdist.HierarchicalStrategy()
     for count, stop in zip(looks, ((1, 3), None), strict=True):
-        data = shuffled(1)
+        data = shuffled(1) | {"steps_per_epoch": steps}
         for _ in range(count):
             next(iter(data["x"]))
         counts = train(strategy, tmp_path, data, stop=stop, keep=9)
@@ -221,7 +221,9 @@ def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, t
         keras.utils.set_random_seed(1)
         data = shuffled(1) if kind == "shuffled" else arrays()
         data["initial_epoch"] = initial_epoch
-        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+        # Only arrays on Keras 2 need the checkpoint from the start of the epoch.
+        keep = 9 if kind == "arrays" and not KERAS_3 else 1
+        counts = train(strategy, tmp_path, data, stop=stop, keep=keep)
     assert counts == [3] * SAMPLES
 
 

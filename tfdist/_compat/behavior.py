@@ -35,7 +35,7 @@ class Behavior:
     reshuffles_after_callbacks: bool
     """A `PyDataset` ends its epoch only after the callbacks have ended theirs."""
     reads_from_initial_epoch: bool
-    """An epoch's order of arrays and endless data depends on `initial_epoch`."""
+    """An epoch's order of shuffled arrays or a `PyDataset` depends on `initial_epoch`."""
 
     # Optimizers.
     applies_scaled_gradients: bool
