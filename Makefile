@@ -110,13 +110,9 @@ test-python: .venv-py$(VERSION)/ready
 test-horovod: .venv/tested
 	$(ALLOCATOR) .venv/bin/$(PYTEST) -m "horovod $(if $(BRIEF),and (smoke or not slow))"
 
-# The oldest versions that the current stack allows. They differ least from it, so BRIEF keeps of the slow tests only the `versioned` ones.
-test-oldest: .venv-oldest/ready
-	$(ALLOCATOR) .venv-oldest/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),and (versioned or not slow),or $(FAST))"
-
-# Keras 2.
-test-addons: .venv-addons/ready
-	$(ALLOCATOR) .venv-addons/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),,or $(FAST))"
+# The oldest versions that the current stack allows, and Keras 2. Of the slow tests, BRIEF keeps only the `versioned` ones.
+test-oldest test-addons: test-%: .venv-%/ready
+	$(ALLOCATOR) .venv-$*/bin/$(PYTEST) -m "every_stack $(if $(BRIEF),and (versioned or not slow),or $(FAST))"
 
 # The selection of `make test` on any TensorFlow and Keras 3; each pair keeps its own environment.
 test-pair: $(PAIR)/ready
