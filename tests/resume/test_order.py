@@ -228,6 +228,28 @@ def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, t
 
 
 @pytest.mark.slow
+@pytest.mark.every_stack
+@pytest.mark.skipif(KERAS_3, reason="only Keras 2 counts a Sequence's epochs from `initial_epoch`")
+def test_a_sequence_goes_back_for_another_initial_epoch(tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+        keras.utils.set_random_seed(1)
+        data = py_dataset() | {"initial_epoch": initial_epoch}
+        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
+def test_a_pass_over_several_epochs_does_not_go_back_in_vain(tmp_path, caplog):
+    caplog.set_level("INFO", "tfdist")
+    strategy = tfdist.HierarchicalStrategy()
+    data = {"x": shuffled(1)["x"].repeat(), "steps_per_epoch": 4}
+    train(strategy, tmp_path, data, stop=(1, 3), keep=9)
+    assert sum(train(strategy, tmp_path, data)) == 3 * 4 * 8
+    assert "An earlier checkpoint is used" not in caplog.text
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_endless", [False, True], ids=["finite", "endless"])
 def test_a_later_phase_resumes_on_the_dataset_of_the_first(is_endless, tmp_path):
     strategy = tfdist.HierarchicalStrategy()
