@@ -20,6 +20,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.data.analysis.chain import calls_python, sources, static_batch_size
 from tfdist.data.checks.summary import are_close, numbers_of_samples
 from tfdist.data.datasets.dataset import RankDataset
+from tfdist.data.datasets.fast_forward import must_read
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.python.torch_loaders import has_any_order, has_custom_order, has_unsaved_generator
@@ -39,6 +40,7 @@ from tfdist.step.runner import runner_of
 
 _COMPARED_SAMPLES = 32
 _ROUNDING = 1e-4
+_OTHER_START = "`initial_epoch` has changed"
 ALLOW = "To continue although some samples are repeated and others missed, pass allow_changes=True."
 
 
@@ -125,31 +127,49 @@ class InputOrder:
                     "the DataLoader has `in_order=False`, or shuffles with a generator of its own"
                 )
             return "the data is shuffled before `tfdist.distribute()`, or without that call"
-        return self._why_begins_otherwise(order) if self._is_epoch_one_pass else ""
+        return self._why_begins_otherwise(order)
 
     def _why_begins_otherwise(self, order: About) -> str:
-        """Returns why this `fit` counts its passes from another start than a checkpoint's did."""
+        """Returns why this `fit` counts its passes from another start than a checkpoint's did.
+
+        This is a collective: every rank must call it.
+        """
         has_other_start = order.get("initial_epoch", self._initial_epoch) != self._initial_epoch
         is_reshuffled_by_keras = self._kind is Kind.PY_DATASET or (
             self._kind is Kind.ARRAYS and self._call.arguments.get("shuffle")
         )
         if has_other_start and is_reshuffled_by_keras and keras_behavior().reads_from_initial_epoch:
-            return "`initial_epoch` has changed"
+            return _OTHER_START
         saved = order.get("earlier_iterators")
-        # A script may look at its data on one rank only.
+        if not saved:
+            return ""
+        # Per-rank datasets differ in length, and a script may look at its data on one rank only.
         group = group_of(self._call.model.distribute_strategy)
-        if saved and saved != from_chief(group, lambda: self._earlier_iterators):
+        return from_chief(
+            group, lambda: self._why_shuffled_otherwise(saved, has_other_start=has_other_start)
+        )
+
+    def _why_shuffled_otherwise(
+        self, earlier_iterators: list[int], *, has_other_start: bool
+    ) -> str:
+        """Returns why a dataset's shuffles give another order than they did for a checkpoint."""
+        if self._kind is not Kind.DATASET or not self._is_epoch_one_pass:
+            return ""
+        if earlier_iterators != self._earlier_iterators:
             return (
                 "before this `fit`, the shuffled dataset was iterated more or less often than in "
                 "the first run, as by `next(iter(dataset))` or another `fit`"
             )
-        return ""
+        # A count of iterators restores one plain shuffle. Other pipelines need their passes
+        # replayed, and that begins at `initial_epoch`.
+        needs_replay = len(earlier_iterators) > 1 or must_read(self._x, is_first=True)
+        return _OTHER_START if has_other_start and needs_replay else ""
 
     @property
     def _is_epoch_one_pass(self) -> bool:
-        """Whether going back to the start of an epoch also goes back to the start of its pass."""
+        """Whether going back to the start of an epoch also goes back to a dataset's start."""
         steps = self._call.arguments.get("steps_per_epoch")
-        return not steps or (self._kind is Kind.DATASET and steps == int(self._x.cardinality()))
+        return not steps or steps == int(self._x.cardinality())
 
     def _count_earlier_iterators(self) -> list[int]:
         """Returns how often each shuffle of the training data was iterated before this `fit`."""

@@ -213,28 +213,66 @@ def test_a_retry_on_the_same_shuffled_dataset_goes_back_or_is_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.every_stack(only=["shuffled"])
+@pytest.mark.every_stack(only=["shuffled-None", "arrays-6"])
+@pytest.mark.parametrize("steps", [None, 6])
 @pytest.mark.parametrize("kind", ["shuffled", "arrays"])
-def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, tmp_path):
+def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, steps, tmp_path):
     strategy = tfdist.HierarchicalStrategy()
     for initial_epoch, stop in ((0, (2, 3)), (2, None)):
         keras.utils.set_random_seed(1)
         data = shuffled(1) if kind == "shuffled" else arrays()
-        data["initial_epoch"] = initial_epoch
+        data |= {"initial_epoch": initial_epoch, "steps_per_epoch": steps}
         # Only arrays on Keras 2 need the checkpoint from the start of the epoch.
         keep = 9 if kind == "arrays" and not KERAS_3 else 1
         counts = train(strategy, tmp_path, data, stop=stop, keep=keep)
     assert counts == [3] * SAMPLES
 
 
+REPLAYED = {
+    "cache": lambda samples: samples.cache().batch(8),
+    "repeat": lambda samples: samples.repeat(2).batch(8),
+    "shuffle": lambda samples: samples.batch(8).shuffle(6, 2),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack(only=["cache"])
+@pytest.mark.parametrize("name", REPLAYED)
+def test_a_shuffle_that_needs_a_replay_goes_back_for_another_initial_epoch(name, tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS)).shuffle(SAMPLES, 1)
+        data = {"x": REPLAYED[name](samples), "initial_epoch": initial_epoch}
+        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+    assert counts == [6 if name == "repeat" else 3] * SAMPLES
+
+
+@pytest.mark.slow
+@on_ranks(Layout(2, 1, "mpi"))
+def test_per_rank_shuffles_of_different_lengths_resume():
+    strategy = tfdist.HierarchicalStrategy()
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    rows = np.split(np.arange(SAMPLES), [28])[strategy.rank]  # 7 and 5 batches
+
+    def script(folder, stop):
+        samples = tf.data.Dataset.from_tensor_slices((IDS[rows], TARGETS[rows]))
+        dataset = samples.shuffle(SAMPLES, 1).batch(4).with_options(options)
+        return train(strategy, folder, {"x": dataset, "steps_per_epoch": 5}, stop=stop, epochs=1)
+
+    script("parts", (0, 3))
+    assert script("parts", None) == script("whole", None)
+
+
 @pytest.mark.slow
 @pytest.mark.every_stack
 @pytest.mark.skipif(KERAS_3, reason="only Keras 2 counts a Sequence's epochs from `initial_epoch`")
-def test_a_sequence_goes_back_for_another_initial_epoch(tmp_path):
+@pytest.mark.parametrize("steps", [None, 6])
+def test_a_sequence_goes_back_for_another_initial_epoch(steps, tmp_path):
     strategy = tfdist.HierarchicalStrategy()
     for initial_epoch, stop in ((0, (2, 3)), (2, None)):
         keras.utils.set_random_seed(1)
-        data = py_dataset() | {"initial_epoch": initial_epoch}
+        data = py_dataset() | {"initial_epoch": initial_epoch, "steps_per_epoch": steps}
         counts = train(strategy, tmp_path, data, stop=stop, keep=9)
     assert counts == [3] * SAMPLES
 
