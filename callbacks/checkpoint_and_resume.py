@@ -428,6 +428,8 @@ class CheckpointAndResume(ControlCallback):
 
     def on_fit_exit(self) -> None:
         """Finishes the background write when `fit` exits, without waiting for dead ranks."""
+        if self._identity is not None:
+            self._identity.note_final_rates()
         writer = self._writer
         self._writer = None
         self._resumed = self._skipped_checkpoint = None

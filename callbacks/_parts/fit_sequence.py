@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import SupportsFloat
 
 from tfdist._compat.calls import Call
 from tfdist.callbacks._parts.weight_changes import has_changed, weight_checksums, WeightChecksums
@@ -36,7 +37,10 @@ class Fit:
     has_finished: bool = False
     # Where the call has ended. Until then, where it has begun if it has loaded no checkpoint.
     handover_epoch: int | None = None
-    final_rates: list[float] = dataclasses.field(default_factory=list)
+    # The constant learning rates with which this process's first call in the run has begun.
+    first_rates: list[float] = dataclasses.field(default_factory=list)
+    # Those with which this call has finished or failed.
+    final_rates: Sequence[SupportsFloat] = ()
     final_weights: WeightChecksums = dataclasses.field(default_factory=dict)
 
     @property
@@ -66,9 +70,7 @@ class FitSequence:
         self.needs_no_checkpoint = False
         self._call = call
         self._directory = directory
-        # A joining worker knows neither of these two.
-        self._is_first_fit = False  # of this process in this run
-        self._earlier_phases: dict[str, int] = {}
+        self._earlier_phases: dict[str, int] = {}  # a joining worker does not know them
         self._fit = Fit(
             weakref.ref(call.model),
             weakref.ref(call.model.optimizer),
@@ -82,10 +84,14 @@ class FitSequence:
         """Whether this call is the first of its run to continue a finished one's model."""
         return self.continues_own_model and len(self._fit.finished_before) == 1
 
+    @property
+    def first_rates(self) -> list[float]:
+        """The rates with which a restarted script begins; a joining worker does not know them."""
+        return self._fit.first_rates
+
     def describe(self) -> About:
         """Returns what a checkpoint stores among the facts of its run."""
         return {
-            "is_first_fit": self._is_first_fit,
             "finished_fits": self._fit.finished_before,
             "earlier_phases": self._earlier_phases,
         }
@@ -201,19 +207,20 @@ class FitSequence:
                 directory=self._directory,
             )
 
-    def begin(self, own_id: str, about: About | None) -> str:
+    def begin(self, own_id: str, about: About | None, rates: list[float]) -> str:
         """Adds this call to a run, and returns that run's id. This is a collective.
 
         Args:
             own_id: The id that this rank proposes; rank 0's is taken.
             about: The metadata of the checkpoint that the call continues, if any.
+            rates: The constant learning rates that the script has set.
         """
         saved_phases = about.get("run", {}).get("earlier_phases", {}) if about else {}
         phases = self._phases_before(own_id) or saved_phases
         # In an elastic job, any rank may come to write these.
         run_id, self._earlier_phases = from_chief(self._group(), lambda: (own_id, phases))
         earlier = _earlier_fits.get(self._key(run_id))
-        self._is_first_fit = earlier is None
+        self._fit.first_rates = rates if earlier is None else earlier.first_rates
         if earlier is not None:
             finished = [earlier.epoch_range] if earlier.has_finished else []
             self._fit.finished_before = earlier.finished_before + finished
@@ -228,10 +235,12 @@ class FitSequence:
         """Notes the weights with which this `fit` ends. This is a collective."""
         self._fit.final_weights = weight_checksums(self._call.model, self._group())
 
-    def finish(self, final_rates: list[float], finished_epochs: int) -> None:
+    def note_final_rates(self, rates: Sequence[SupportsFloat]) -> None:
+        self._fit.final_rates = rates
+
+    def finish(self, finished_epochs: int) -> None:
         self._fit.has_finished = True
         self._fit.handover_epoch = finished_epochs
-        self._fit.final_rates = final_rates
 
     def _group(self) -> ProcessGroup:
         return runner_of(self._call.model.distribute_strategy).group

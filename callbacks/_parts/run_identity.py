@@ -12,9 +12,9 @@ import tensorflow as tf
 
 from tfdist._compat.calls import Call
 from tfdist._compat.keras_version import keras
-from tfdist._compat.optimizers.learning_rate import current_learning_rate, has_rate_variable
+from tfdist._compat.optimizers.learning_rate import has_rate_variable, rate_variable
 from tfdist._compat.optimizers.nested import leaves
-from tfdist._compat.variables import optimizers_of
+from tfdist._compat.variables import first_copy, optimizers_of, read_copy
 from tfdist.callbacks._parts.fit_sequence import ANOTHER_FIT, Fit, FitSequence, id_of, place_of
 from tfdist.cluster.settings import changes
 from tfdist.data.checks.summary import difference, has_arrays, Part, summarize, summarize_validation
@@ -68,7 +68,11 @@ class RunIdentity:
             "versions": _VERSION,
             **self.fits.describe(),
             "replicas": self._replicas,
-            "learning_rates": {"script": self._rates, "saved": _constant_rates(self._call.model)},
+            "learning_rates": {
+                "first": self.fits.first_rates,
+                "script": self._rates,
+                "saved": _constant_rates(self._call.model),
+            },
         }
 
     def check(self, about: About, *, is_over: bool) -> None:
@@ -162,21 +166,23 @@ class RunIdentity:
 
     def _check_rates(self, about: About, earlier: Fit | None) -> None:
         """Raises if the script has set a constant learning rate that loading would replace."""
-        run = about.get("run", {})
-        stored = run.get("learning_rates")
+        stored = about.get("run", {}).get("learning_rates")
         if not stored or not self._has_same_size(about):
             return
         if earlier is None:
-            # A later `fit` of a script begins with whatever rates the one before has left.
-            expected = stored.get("script", []) if run.get("is_first_fit") else []
+            # The restarted script may skip the calls before that which wrote the checkpoint.
+            accepted = [stored.get("first", []), stored.get("script", [])]
+        elif earlier.optimizer() is self._call.model.optimizer:
+            accepted = [list(map(float, earlier.final_rates))]
+            if not earlier.has_finished:  # a retry may set its initial rates again
+                accepted += [earlier.first_rates, stored.get("script", [])]
         else:
-            is_same = earlier.optimizer() is self._call.model.optimizer
-            expected = earlier.final_rates if is_same else []
-        saved = stored.get("saved", [])
-        if not len(self._rates) == len(expected) == len(saved):
+            return  # the settings of a new optimizer are compared
+        accepted.append(stored.get("saved", []))
+        if any(len(rates) != len(self._rates) for rates in accepted):
             return
-        for rate, before, kept in zip(self._rates, expected, saved, strict=True):
-            if not any(math.isclose(rate, other, rel_tol=1e-6) for other in (before, kept)):
+        for rate, before, *others in zip(self._rates, *accepted, strict=True):
+            if not any(math.isclose(rate, other, rel_tol=1e-6) for other in (before, *others)):
                 raise CheckpointError(
                     "The script has changed its learning rate, but training would resume with the "
                     "checkpoint's. To change the rate of this run, undo that and add a "
@@ -192,10 +198,16 @@ class RunIdentity:
         if about is not None:
             self._id = id_of(about)
             job_seeds.note_resumption()
-        self._id = self.fits.begin(self._id, about)
+        self._id = self.fits.begin(self._id, about, self._rates)
 
     def finish(self, finished_epochs: int) -> None:
-        self.fits.finish(_constant_rates(self._call.model), finished_epochs)
+        self.note_final_rates()
+        self.fits.finish(finished_epochs)
+
+    def note_final_rates(self) -> None:
+        """Notes the rates with which this `fit` ends, also by an error."""
+        # They stay tensors, since a GPU may still be waiting for a rank that has failed.
+        self.fits.note_final_rates(_rate_tensors(self._call.model))
 
     def _summarize(self) -> list[Part] | None:
         """Returns a summary of the training data; None on a rank that cannot become rank 0.
@@ -233,9 +245,14 @@ def seeds_advice(directory: str, about: About) -> str:
 
 
 def _constant_rates(model: keras.Model) -> list[float]:
+    return list(map(float, _rate_tensors(model)))
+
+
+def _rate_tensors(model: keras.Model) -> list[tf.Tensor]:
     """Returns the learning rates that are variables, and so are replaced by a checkpoint's."""
     optimizers = [leaf for optimizer in optimizers_of(model) for leaf in leaves(optimizer)]
-    return [current_learning_rate(one) for one in optimizers if has_rate_variable(one)]
+    variables = [rate_variable(one) for one in optimizers if has_rate_variable(one)]
+    return [read_copy(first_copy(variable)) for variable in variables]
 
 
 def _fit_settings(script: About, batch_size: int | None, *, has_same_size: bool) -> About:

@@ -15,6 +15,8 @@ from tests.support.callbacks.checkpoint_and_resume import (
     model_of,
     run,
     sgd,
+    Stop,
+    unsaved,
 )
 from tests.support.errors import refused
 from tests.support.harness import Layout, run_on_ranks
@@ -134,6 +136,50 @@ def test_files_in_another_folder_are_other_data_if_their_contents_differ(tmp_pat
 
     assert differs(pair("fold1"), in_order=False)
     assert not differs(pair("mount"), in_order=False)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_other"),
+    [("ab", "abc", True), ("ab", "ba", False), (None, "ab", False)],
+    ids=["other size", "same size", "downloaded since"],
+)
+def test_a_rewritten_file_is_other_data_if_its_size_differs(before, after, is_other, tmp_path):
+    (tmp_path / "unchanged").write_text("a")
+    summaries = []
+    for contents in (before, after):
+        if contents is not None:
+            (tmp_path / "train").write_text(contents)
+        summaries.append(summarize({"x": files(tmp_path, ["train", "unchanged"])}))
+    assert bool(difference(*summaries, in_order=False)) == is_other
+
+
+def test_the_order_of_files_with_one_name_does_not_count(tmp_path):
+    names = [f"patient{number}/scan" for number in range(40)]
+    for name in names:
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(name)
+    assert not differs(
+        lambda: (files(tmp_path, names), files(tmp_path, names[::-1])), in_order=False
+    )
+
+
+@pytest.mark.slow
+def test_a_finished_run_is_refused_after_its_files_have_grown(tmp_path):
+    def data():
+        lines = tf.data.TextLineDataset([str(tmp_path / "train.txt")]).map(tf.strings.to_number)
+        samples = lines.map(lambda number: (tf.fill([6], number), tf.fill([1], number)))
+        length = len((tmp_path / "train.txt").read_text().split())
+        samples = samples.apply(tf.data.experimental.assert_cardinality(length))
+        return {"x": samples.batch(2), "shuffle": False}
+
+    (tmp_path / "train.txt").write_text("0.1\n0.2\n")
+    run(tmp_path / "run", 1, data=data)
+    assert run(tmp_path / "run", 1, data=data)[1].epoch == []
+    (tmp_path / "train.txt").write_text("0.1\n0.2\n0.3\n")
+    with refused(
+        CheckpointError, difference="the array of shape (1,) names files whose size has changed"
+    ):
+        run(tmp_path / "run", 1, data=data)
 
 
 def test_the_order_of_many_files_does_not_count():
@@ -340,6 +386,54 @@ def test_a_learning_rate_that_is_assigned_between_two_fits_is_refused(tmp_path):
         model.optimizer.learning_rate = 0.1
         with refused(CheckpointError, changes=["learning_rate was 0.025, is 0.1"]):
             fit_with(tmp_path, model, epochs=3)
+
+
+def interrupt(folder, model, position, *others):
+    with pytest.raises(InterruptedError):
+        fit_with(folder, model, epochs=3, others=[*others, Stop(*position)])
+
+
+@pytest.mark.slow
+@pytest.mark.every_stack
+def test_a_learning_rate_that_is_assigned_after_an_interruption_is_refused(tmp_path):
+    model = model_of(sgd)
+    with in_one_process():
+        interrupt(tmp_path, model, (1, 2))
+        model.optimizer.learning_rate = 0.01
+        for _ in range(2):
+            with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.01"]):
+                fit_with(tmp_path, model, epochs=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sets_rate_again", [False, True])
+def test_a_retry_may_keep_the_rate_that_callbacks_have_left(sets_rate_again, tmp_path):
+    def schedules(model):
+        def decay(batch, logs):
+            model.optimizer.learning_rate = 0.9 * float(model.optimizer.learning_rate)
+
+        return [LearningRateWarmup(epochs=3), halving(), unsaved(on_train_batch_end=decay)]
+
+    model, whole = model_of(sgd), model_of(sgd)
+    with in_one_process():
+        for position in ((1, 2), (2, 1)):
+            interrupt(tmp_path / "parts", model, position, *schedules(model))
+            if sets_rate_again:
+                model.optimizer.learning_rate = 0.1
+        fit_with(tmp_path / "parts", model, epochs=3, others=schedules(model))
+    fit_with(tmp_path / "whole", whole, epochs=3, others=schedules(whole))
+    assert_same_weights(model, whole)
+
+
+@pytest.mark.slow
+def test_an_edited_learning_rate_is_refused_after_a_retry_has_saved(tmp_path):
+    model = model_of(sgd)
+    with in_one_process():
+        for position in ((1, 2), (2, 1)):
+            interrupt(tmp_path, model, position, halving())
+    with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.01"]):
+        fit_with(tmp_path, model_of(with_rate(0.01)), epochs=3, others=[halving()])
+    assert fit_with(tmp_path, epochs=3, others=[halving()]) == [2]
 
 
 def resume_with_a_scaled_rate():

@@ -135,7 +135,8 @@ _PART = _record(
         "order": _NUMBERS,
         "tolerance": _is(float),
         "files": _list_of(_COUNT),
-    }
+    },
+    sizes=_dict_of(_COUNT),
 )
 _RUN = _record(
     {"id": _is_id, "seeds": _is(str), "data": _optional(_list_of(_PART))},

@@ -9,11 +9,12 @@ new order.
 from __future__ import annotations
 
 import contextlib
+import heapq
 import math
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import numpy as np
 import tensorflow as tf
@@ -48,6 +49,7 @@ class Part(TypedDict):
         order: Sums that depend on the order of the samples.
         tolerance: By how much a sum may differ.
         files: Checksums of the paths, and of the contents, of a few files that the array names.
+        sizes: The bytes of each of those files, by a checksum of its path.
     """
 
     name: str
@@ -55,6 +57,7 @@ class Part(TypedDict):
     order: list[float]
     tolerance: float
     files: list[int]
+    sizes: NotRequired[dict[str, int]]
 
 
 def summarize(arguments: Mapping[str, object]) -> list[Part]:
@@ -98,8 +101,11 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
         tolerance = first["tolerance"]
         if not are_close(first["samples"], second["samples"], tolerance):
             return f"{first['name']} has other values"
-        # Paths or contents may change alone: mount points differ, and a script may rewrite its
-        # files.
+        # Paths or contents may change alone: mount points differ, and a script that writes the
+        # same records again gets their features in another order. That keeps their size.
+        sizes = second.get("sizes", {})
+        if any(sizes.get(path, size) != size for path, size in first.get("sizes", {}).items()):
+            return f"{first['name']} names files whose size has changed"
         pairs = list(zip(first["files"], second["files"], strict=False))
         if pairs and all(one != other for one, other in pairs):
             return f"{first['name']} names other files, in another folder"
@@ -222,12 +228,12 @@ def _of_array(array: np.ndarray | tf.Tensor) -> Part:
     size = float(np.abs(numbers).sum())
     # The second sum, of absolute deviations, tells apart arrays that have the same total.
     sums = [numbers.sum(), np.abs(numbers - numbers.mean()).sum() if len(numbers) else 0]
+    paths = _compared_paths(rows, numbers) if rows.ndim == 1 and rows.dtype.kind in "OSU" else []
     return Part(
         name=f"{_ARRAY} {shape}",
         samples=list(map(float, sums)),
-        files=_of_files(rows[np.argsort(numbers)[:_COMPARED_FILES]])
-        if rows.ndim == 1 and rows.dtype.kind in "OSU"
-        else [],
+        files=_of_files(paths),
+        sizes=_sizes_of(paths),
         order=[float(numbers @ (_weights(len(numbers)) - 1))],
         tolerance=size
         * (
@@ -238,9 +244,20 @@ def _of_array(array: np.ndarray | tf.Tensor) -> Part:
     )
 
 
-def _of_files(names: np.ndarray) -> list[int]:
+def _compared_paths(names: np.ndarray, numbers: np.ndarray) -> list[bytes]:
+    """Chooses a few strings that may be paths, whatever their order and their mount point."""
+    # Files of several folders may have one name, and so one number.
+    chosen = names[np.isin(numbers, np.sort(numbers)[:_COMPARED_FILES])]
+    paths = (os.fsencode(name) for name in chosen if isinstance(name, str | bytes))
+    return heapq.nsmallest(_COMPARED_FILES, paths)
+
+
+def _sizes_of(paths: Sequence[bytes]) -> dict[str, int]:
+    return {str(zlib.crc32(path)): os.path.getsize(path) for path in paths if os.path.isfile(path)}
+
+
+def _of_files(paths: Sequence[bytes]) -> list[int]:
     """Returns the checksums of `Part.files`; none unless the strings are paths or URLs."""
-    paths = sorted(os.fsencode(name) for name in names if isinstance(name, str | bytes))
     contents = []
     for path in paths:
         if b"://" in path:  # it has no mount point, and reading it would be slow
