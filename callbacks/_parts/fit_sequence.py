@@ -39,6 +39,8 @@ class Fit:
     handover_epoch: int | None = None
     # The constant learning rates with which this process's first call in the run has begun.
     first_rates: list[float] = dataclasses.field(default_factory=list)
+    # Those with which this call has begun, or the interrupted call that it retries.
+    initial_rates: list[float] = dataclasses.field(default_factory=list)
     # Those with which this call has finished or failed.
     final_rates: Sequence[SupportsFloat] = ()
     final_weights: WeightChecksums = dataclasses.field(default_factory=dict)
@@ -85,9 +87,9 @@ class FitSequence:
         return self.continues_own_model and len(self._fit.finished_before) == 1
 
     @property
-    def first_rates(self) -> list[float]:
-        """The rates with which a restarted script begins; a joining worker does not know them."""
-        return self._fit.first_rates
+    def rates_of_script(self) -> dict[str, list[float]]:
+        """The rates with which a restart may begin; a joining worker does not know them."""
+        return {"first": self._fit.first_rates, "script": self._fit.initial_rates}
 
     def describe(self) -> About:
         """Returns what a checkpoint stores among the facts of its run."""
@@ -220,8 +222,11 @@ class FitSequence:
         # In an elastic job, any rank may come to write these.
         run_id, self._earlier_phases = from_chief(self._group(), lambda: (own_id, phases))
         earlier = _earlier_fits.get(self._key(run_id))
-        self._fit.first_rates = rates if earlier is None else earlier.first_rates
+        self._fit.first_rates = self._fit.initial_rates = rates
         if earlier is not None:
+            self._fit.first_rates = earlier.first_rates
+            if not earlier.has_finished:
+                self._fit.initial_rates = earlier.initial_rates
             finished = [earlier.epoch_range] if earlier.has_finished else []
             self._fit.finished_before = earlier.finished_before + finished
             if self.needs_no_checkpoint:

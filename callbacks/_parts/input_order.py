@@ -24,7 +24,12 @@ from tfdist.data.datasets.fast_forward import must_read
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.python.torch_loaders import has_any_order, has_custom_order, has_unsaved_generator
-from tfdist.data.randomness.iteration_count import reshuffles_of, shuffles_of, times_shuffled
+from tfdist.data.randomness.iteration_count import (
+    reshuffles_of,
+    shuffled_inputs_of_shuffles,
+    shuffles_of,
+    times_shuffled,
+)
 from tfdist.data.randomness.unseeded import draws_by_pass
 from tfdist.data.route import Kind
 from tfdist.data.routing import kind_of_input
@@ -160,9 +165,9 @@ class InputOrder:
                 "before this `fit`, the shuffled dataset was iterated more or less often than in "
                 "the first run, as by `next(iter(dataset))` or another `fit`"
             )
-        # A count of iterators restores one plain shuffle. Other pipelines need their passes
+        # A count of iterators restores a plain shuffle. Other pipelines need their passes
         # replayed, and that begins at `initial_epoch`.
-        needs_replay = len(earlier_iterators) > 1 or must_read(self._x, is_first=True)
+        needs_replay = shuffled_inputs_of_shuffles(self._x) or must_read(self._x, is_first=True)
         return _OTHER_START if has_other_start and needs_replay else ""
 
     @property

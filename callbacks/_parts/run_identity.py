@@ -69,8 +69,7 @@ class RunIdentity:
             **self.fits.describe(),
             "replicas": self._replicas,
             "learning_rates": {
-                "first": self.fits.first_rates,
-                "script": self._rates,
+                **self.fits.rates_of_script,
                 "saved": _constant_rates(self._call.model),
             },
         }
@@ -174,8 +173,6 @@ class RunIdentity:
             accepted = [stored.get("first", []), stored.get("script", [])]
         elif earlier.optimizer() is self._call.model.optimizer:
             accepted = [list(map(float, earlier.final_rates))]
-            if not earlier.has_finished:  # a retry may set its initial rates again
-                accepted += [earlier.first_rates, stored.get("script", [])]
         else:
             return  # the settings of a new optimizer are compared
         accepted.append(stored.get("saved", []))

@@ -248,6 +248,24 @@ def test_a_shuffle_that_needs_a_replay_goes_back_for_another_initial_epoch(name,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("combine", ["zip", "sample"])
+def test_parallel_shuffles_resume_with_another_initial_epoch(combine, tmp_path):
+    strategy = tfdist.HierarchicalStrategy()
+    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+        halves = [samples.shard(2, index).shuffle(SAMPLES, index + 1) for index in range(2)]
+        if combine == "zip":
+            pairs = tf.data.Dataset.zip(tuple(half.batch(4) for half in halves))
+            dataset = pairs.map(lambda a, b: tuple(tf.concat([a[n], b[n]], 0) for n in range(2)))
+        else:
+            mixed = tf.data.Dataset.sample_from_datasets(halves, seed=3).batch(8)
+            dataset = mixed.apply(tf.data.experimental.assert_cardinality(6))
+        data = {"x": dataset, "initial_epoch": initial_epoch}
+        counts = train(strategy, tmp_path, data, stop=stop, keep=1)
+    assert counts == [3] * SAMPLES
+
+
+@pytest.mark.slow
 @on_ranks(Layout(2, 1, "mpi"))
 def test_per_rank_shuffles_of_different_lengths_resume():
     strategy = tfdist.HierarchicalStrategy()

@@ -390,7 +390,7 @@ def test_a_learning_rate_that_is_assigned_between_two_fits_is_refused(tmp_path):
 
 def interrupt(folder, model, position, *others):
     with pytest.raises(InterruptedError):
-        fit_with(folder, model, epochs=3, others=[*others, Stop(*position)])
+        fit_with(folder, model, epochs=4, others=[*others, Stop(*position)])
 
 
 @pytest.mark.slow
@@ -398,16 +398,15 @@ def interrupt(folder, model, position, *others):
 def test_a_learning_rate_that_is_assigned_after_an_interruption_is_refused(tmp_path):
     model = model_of(sgd)
     with in_one_process():
-        interrupt(tmp_path, model, (1, 2))
-        model.optimizer.learning_rate = 0.01
-        for _ in range(2):
-            with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.01"]):
-                fit_with(tmp_path, model, epochs=3)
+        interrupt(tmp_path, model, (1, 2), halving())
+        for rate in (0.01, 0.1):
+            model.optimizer.learning_rate = rate
+            with refused(CheckpointError, changes=[f"learning_rate was 0.025, is {rate}"]):
+                fit_with(tmp_path, model, epochs=4)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sets_rate_again", [False, True])
-def test_a_retry_may_keep_the_rate_that_callbacks_have_left(sets_rate_again, tmp_path):
+def test_a_retry_may_keep_the_rate_that_callbacks_have_left(tmp_path):
     def schedules(model):
         def decay(batch, logs):
             model.optimizer.learning_rate = 0.9 * float(model.optimizer.learning_rate)
@@ -418,10 +417,8 @@ def test_a_retry_may_keep_the_rate_that_callbacks_have_left(sets_rate_again, tmp
     with in_one_process():
         for position in ((1, 2), (2, 1)):
             interrupt(tmp_path / "parts", model, position, *schedules(model))
-            if sets_rate_again:
-                model.optimizer.learning_rate = 0.1
-        fit_with(tmp_path / "parts", model, epochs=3, others=schedules(model))
-    fit_with(tmp_path / "whole", whole, epochs=3, others=schedules(whole))
+        fit_with(tmp_path / "parts", model, epochs=4, others=schedules(model))
+    fit_with(tmp_path / "whole", whole, epochs=4, others=schedules(whole))
     assert_same_weights(model, whole)
 
 
@@ -429,11 +426,12 @@ def test_a_retry_may_keep_the_rate_that_callbacks_have_left(sets_rate_again, tmp
 def test_an_edited_learning_rate_is_refused_after_a_retry_has_saved(tmp_path):
     model = model_of(sgd)
     with in_one_process():
-        for position in ((1, 2), (2, 1)):
+        for position in ((1, 2), (3, 1)):
             interrupt(tmp_path, model, position, halving())
-    with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.01"]):
-        fit_with(tmp_path, model_of(with_rate(0.01)), epochs=3, others=[halving()])
-    assert fit_with(tmp_path, epochs=3, others=[halving()]) == [2]
+    for rate in (0.01, 0.025):  # the retry has begun with the latter
+        with refused(CheckpointError, changes=[f"learning_rate was 0.1, is {rate}"]):
+            fit_with(tmp_path, model_of(with_rate(rate)), epochs=4, others=[halving()])
+    assert fit_with(tmp_path, epochs=4, others=[halving()]) == [3]
 
 
 def resume_with_a_scaled_rate():

@@ -102,7 +102,8 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
         if not are_close(first["samples"], second["samples"], tolerance):
             return f"{first['name']} has other values"
         # Paths or contents may change alone: mount points differ, and a script that writes the
-        # same records again gets their features in another order. That keeps their size.
+        # same records again gets their features in another order. That keeps the size of an
+        # uncompressed file.
         sizes = second.get("sizes", {})
         if any(sizes.get(path, size) != size for path, size in first.get("sizes", {}).items()):
             return f"{first['name']} names files whose size has changed"

@@ -71,16 +71,19 @@ def uncounted_iterator(dataset: tf.data.Dataset) -> tf.data.Iterator:
     return iterator_ops.OwnedIterator(dataset)
 
 
+def shuffled_inputs_of_shuffles(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """Returns the inputs of a pipeline's shuffles that are shuffled themselves."""
+    shuffles = [source for source in sources(dataset) if hasattr(original_of(source), "_seed2")]
+    return [upstream for one in shuffles for upstream in one._inputs() if shuffles_of(upstream)]
+
+
 def advance_nested_shuffles(dataset: tf.data.Dataset) -> None:
     """Advances upstream shuffles as the first read from a new iterator does.
 
     A shuffle creates the iterator of its input only when it is read.
     """
-    shuffles = [source for source in sources(dataset) if hasattr(original_of(source), "_seed2")]
-    for shuffle in shuffles:
-        for upstream in shuffle._inputs():
-            if shuffles_of(upstream):
-                uncounted_iterator(upstream)
+    for upstream in shuffled_inputs_of_shuffles(dataset):
+        uncounted_iterator(upstream)
 
 
 def iteration_count(dataset: object) -> int:
