@@ -39,7 +39,8 @@ def floats(length):
     return Dataset.range(length).map(lambda number: tf.cast(number, tf.float32), 2)
 
 
-@pytest.mark.every_stack
+@pytest.mark.versioned
+@pytest.mark.every_stack(only=["True"])
 @pytest.mark.parametrize("drops", [False, True])
 def test_a_function_of_shards_gets_only_a_shard(drops):
     batches = floats(8192).batch(4096, drops).map(per_shard(mix), 2)

@@ -9,7 +9,6 @@ LAYOUTS = Layout(2, 1, "mpi"), Layout(3, 1, "tensorflow"), Layout(2, 1, "horovod
 
 
 @pytest.mark.slow(except_for=["mpi-2x1"])
-@pytest.mark.every_stack(only=["mpi-2x1"])
 @pytest.mark.smoke(only=["horovod-2x1"])
 @on_ranks(*LAYOUTS)
 def test_training():

@@ -123,7 +123,7 @@ def test_whole_sharded_pipelines_with_an_empty_shard():
     assert_close(trained(staged(strategy, kfac), data=some_data(9)), expected)
 
 
-@pytest.mark.slow(except_for=["mpi-4x1"])
+@pytest.mark.slow
 @on_ranks(FOUR, Layout(2, 2, "mpi"))
 def test_local_steps_of_one_host_are_those_of_all_ranks():
     options = (

@@ -233,6 +233,7 @@ def test_a_host_replaces_a_lost_shard_with_that_of_another():
     check_hosts([Sharded()], jit=True, shard_optimizer="hosts")
 
 
+@pytest.mark.slow
 @on_ranks(JOB)
 def test_fragments_stream_again():
     sync = LocalSGD(4, outer_optimizer=keras.optimizers.SGD(1.0), fragments=2)
