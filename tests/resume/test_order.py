@@ -212,19 +212,25 @@ def test_a_retry_on_the_same_shuffled_dataset_goes_back_or_is_refused():
         train(strategy, "deleted", data)
 
 
+def restart_with_another_initial_epoch(folder, make_data, *, keep, steps=None):
+    """Returns the counts after a restart whose `initial_epoch` is the interrupted epoch."""
+    strategy = tfdist.HierarchicalStrategy()
+    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+        keras.utils.set_random_seed(1)
+        data = make_data() | {"initial_epoch": initial_epoch, "steps_per_epoch": steps}
+        counts = train(strategy, folder, data, stop=stop, keep=keep)
+    return counts
+
+
 @pytest.mark.slow
 @pytest.mark.every_stack(only=["shuffled-None", "arrays-6"])
 @pytest.mark.parametrize("steps", [None, 6])
 @pytest.mark.parametrize("kind", ["shuffled", "arrays"])
 def test_a_restart_with_another_initial_epoch_trains_on_each_sample_once(kind, steps, tmp_path):
-    strategy = tfdist.HierarchicalStrategy()
-    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
-        keras.utils.set_random_seed(1)
-        data = shuffled(1) if kind == "shuffled" else arrays()
-        data |= {"initial_epoch": initial_epoch, "steps_per_epoch": steps}
-        # Only arrays on Keras 2 need the checkpoint from the start of the epoch.
-        keep = 9 if kind == "arrays" and not KERAS_3 else 1
-        counts = train(strategy, tmp_path, data, stop=stop, keep=keep)
+    make_data = arrays if kind == "arrays" else lambda: shuffled(1)
+    # Only arrays on Keras 2 need the checkpoint from the start of the epoch.
+    keep = 9 if kind == "arrays" and not KERAS_3 else 1
+    counts = restart_with_another_initial_epoch(tmp_path, make_data, keep=keep, steps=steps)
     assert counts == [3] * SAMPLES
 
 
@@ -239,19 +245,18 @@ REPLAYED = {
 @pytest.mark.every_stack(only=["cache"])
 @pytest.mark.parametrize("name", REPLAYED)
 def test_a_shuffle_that_needs_a_replay_goes_back_for_another_initial_epoch(name, tmp_path):
-    strategy = tfdist.HierarchicalStrategy()
-    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+    def make_data():
         samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS)).shuffle(SAMPLES, 1)
-        data = {"x": REPLAYED[name](samples), "initial_epoch": initial_epoch}
-        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+        return {"x": REPLAYED[name](samples)}
+
+    counts = restart_with_another_initial_epoch(tmp_path, make_data, keep=9)
     assert counts == [6 if name == "repeat" else 3] * SAMPLES
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("combine", ["zip", "sample"])
 def test_parallel_shuffles_resume_with_another_initial_epoch(combine, tmp_path):
-    strategy = tfdist.HierarchicalStrategy()
-    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
+    def make_data():
         samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
         halves = [samples.shard(2, index).shuffle(SAMPLES, index + 1) for index in range(2)]
         if combine == "zip":
@@ -260,9 +265,9 @@ def test_parallel_shuffles_resume_with_another_initial_epoch(combine, tmp_path):
         else:
             mixed = tf.data.Dataset.sample_from_datasets(halves, seed=3).batch(8)
             dataset = mixed.apply(tf.data.experimental.assert_cardinality(6))
-        data = {"x": dataset, "initial_epoch": initial_epoch}
-        counts = train(strategy, tmp_path, data, stop=stop, keep=1)
-    assert counts == [3] * SAMPLES
+        return {"x": dataset}
+
+    assert restart_with_another_initial_epoch(tmp_path, make_data, keep=1) == [3] * SAMPLES
 
 
 @pytest.mark.slow
@@ -287,11 +292,7 @@ def test_per_rank_shuffles_of_different_lengths_resume():
 @pytest.mark.skipif(KERAS_3, reason="only Keras 2 counts a Sequence's epochs from `initial_epoch`")
 @pytest.mark.parametrize("steps", [None, 6])
 def test_a_sequence_goes_back_for_another_initial_epoch(steps, tmp_path):
-    strategy = tfdist.HierarchicalStrategy()
-    for initial_epoch, stop in ((0, (2, 3)), (2, None)):
-        keras.utils.set_random_seed(1)
-        data = py_dataset() | {"initial_epoch": initial_epoch, "steps_per_epoch": steps}
-        counts = train(strategy, tmp_path, data, stop=stop, keep=9)
+    counts = restart_with_another_initial_epoch(tmp_path, py_dataset, keep=9, steps=steps)
     assert counts == [3] * SAMPLES
 
 
