@@ -101,12 +101,12 @@ def difference(saved: Sequence[Part], own: Sequence[Part], *, in_order: bool) ->
         tolerance = first["tolerance"]
         if not are_close(first["samples"], second["samples"], tolerance):
             return f"{first['name']} has other values"
-        # Paths or contents may change alone: mount points differ, and a script that writes the
-        # same records again gets their features in another order. That keeps the size of an
-        # uncompressed file.
+        # A script that writes the same records again gets their features in another order. That
+        # changes the contents of a file, but not its size unless it is compressed.
         sizes = second.get("sizes", {})
         if any(sizes.get(path, size) != size for path, size in first.get("sizes", {}).items()):
             return f"{first['name']} names files whose size has changed"
+        # Paths may change alone too, since mount points differ.
         pairs = list(zip(first["files"], second["files"], strict=False))
         if pairs and all(one != other for one, other in pairs):
             return f"{first['name']} names other files, in another folder"
