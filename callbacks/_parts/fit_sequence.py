@@ -225,7 +225,7 @@ class FitSequence:
         self._fit.first_rates = self._fit.initial_rates = rates
         if earlier is not None:
             self._fit.first_rates = earlier.first_rates
-            if not earlier.has_finished:
+            if not earlier.has_finished and not self.needs_no_checkpoint:
                 self._fit.initial_rates = earlier.initial_rates
             finished = [earlier.epoch_range] if earlier.has_finished else []
             self._fit.finished_before = earlier.finished_before + finished

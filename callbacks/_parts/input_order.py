@@ -20,7 +20,7 @@ from tfdist.comm.process_group import group_of
 from tfdist.data.analysis.chain import calls_python, sources, static_batch_size
 from tfdist.data.checks.summary import are_close, numbers_of_samples
 from tfdist.data.datasets.dataset import RankDataset
-from tfdist.data.datasets.fast_forward import must_read
+from tfdist.data.datasets.fast_forward import lazy_inputs
 from tfdist.data.datasets.iterator import RankIterator
 from tfdist.data.datasets.per_rank import is_per_rank
 from tfdist.data.python.torch_loaders import has_any_order, has_custom_order, has_unsaved_generator
@@ -167,7 +167,8 @@ class InputOrder:
             )
         # A count of iterators restores a plain shuffle. Other pipelines need their passes
         # replayed, and that begins at `initial_epoch`.
-        needs_replay = shuffled_inputs_of_shuffles(self._x) or must_read(self._x, is_first=True)
+        inputs = shuffled_inputs_of_shuffles(self._x) + lazy_inputs(self._x, is_first=True)
+        needs_replay = any(map(reshuffles_of, inputs))
         return _OTHER_START if has_other_start and needs_replay else ""
 
     @property

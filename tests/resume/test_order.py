@@ -254,6 +254,19 @@ def test_a_shuffle_that_needs_a_replay_goes_back_for_another_initial_epoch(name,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", REPLAYED)
+def test_a_shuffle_after_a_fixed_one_resumes_with_another_initial_epoch(name, tmp_path):
+    def make_data():
+        samples = tf.data.Dataset.from_tensor_slices((IDS, TARGETS))
+        fixed = samples.shuffle(SAMPLES, 7, reshuffle_each_iteration=False)
+        batches = REPLAYED[name](fixed)
+        return {"x": batches if name == "shuffle" else batches.shuffle(12, 1)}
+
+    counts = restart_with_another_initial_epoch(tmp_path, make_data, keep=1)
+    assert counts == [6 if name == "repeat" else 3] * SAMPLES
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("combine", ["zip", "sample"])
 def test_parallel_shuffles_resume_with_another_initial_epoch(combine, tmp_path):
     def make_data():

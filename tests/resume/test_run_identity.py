@@ -434,6 +434,23 @@ def test_an_edited_learning_rate_is_refused_after_a_retry_has_saved(tmp_path):
     assert fit_with(tmp_path, epochs=4, others=[halving()]) == [3]
 
 
+@pytest.mark.slow
+def test_a_restart_expects_the_rate_that_has_trained_and_not_an_abandoned_one(tmp_path):
+    def second_fit(model, *others):
+        return fit_with(tmp_path, model, initial_epoch=1, epochs=4, others=[halving(), *others])
+
+    model = model_of(sgd)
+    with in_one_process():
+        fit_with(tmp_path, model, epochs=1, others=[halving()])
+        for rate, position in ((0.5, (1, 1)), (0.01, (2, 1))):  # only the latter saves
+            model.optimizer.learning_rate = rate
+            with pytest.raises(InterruptedError):
+                second_fit(model, Stop(*position))
+    with refused(CheckpointError, changes=["learning_rate was 0.1, is 0.5"]):
+        second_fit(model_of(with_rate(0.5)))
+    assert second_fit(model_of(with_rate(0.01))) == [2, 3]
+
+
 def resume_with_a_scaled_rate():
     folder, strategy = os.environ["FOLDER"], HierarchicalStrategy()
     assert run(folder, 2, strategy=strategy, optimizer=with_rate(0.2))[1].epoch == [1]

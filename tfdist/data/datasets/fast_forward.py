@@ -127,14 +127,17 @@ def must_read(dataset: tf.data.Dataset, *, is_first: bool) -> bool:
     shuffle -> repeat, concatenate      reshuffles within a pass, so each is read
     ```
     """
+    return any(map(shuffles_of, lazy_inputs(dataset, is_first=is_first)))
+
+
+def lazy_inputs(dataset: tf.data.Dataset, *, is_first: bool) -> list[tf.data.Dataset]:
+    """Returns the inputs whose shuffles advance only when a pass is read; see `must_read`."""
     kinds: tuple[str, ...] = ("RepeatDataset", "ConcatenateDataset")
     if is_first:
         kinds += ("CacheDataset",)
-    return any(
-        shuffles_of(source._inputs()[-1])
-        for source in sources(dataset)
-        if type(source).__name__.endswith(kinds)
-    )
+    return [
+        source._inputs()[-1] for source in sources(dataset) if type(source).__name__.endswith(kinds)
+    ]
 
 
 def replay_pass(
