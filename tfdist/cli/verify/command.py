@@ -104,7 +104,7 @@ def _run_both(workspace: Workspace, job: Job, launcher: str, timeout_s: float) -
     _print_run(ranks, log, ranks[0].notes - reference.notes)
     for line in shared_files(ranks):
         typer.echo(f"  {line}")
-    typer.echo("  With dropout, your own runs need that option to draw the same numbers.")
+    typer.echo("  If the model has dropout, your own runs match only with global_randomness too.")
     if any(result.differences for result in ranks):
         typer.echo("Running in plain Keras again, to see whether the script is reproducible ...")
         _run(Job(1, (), (*_WORKER, str(workspace.path), REPEAT)), "none", timeout_s)
