@@ -113,8 +113,9 @@ def test_compilation_does_not_count_towards_the_timeout():
 
 
 def test_a_timeout_in_horovod_ends_the_job(tmp_path):
-    with pytest.raises(RanksFailed, match=f"(?s)exited with code 1.*{watchdog.TIMEOUT}"):
+    with pytest.raises(RanksFailed, match="exited with code 1") as caught:
         on_gpus(Layout(2, 1, "horovod"), hang_in_step, STEPS - 1, False, tmp_path)
+    assert watchdog.TIMEOUT in caught.value.output
     assert 1 <= max(saved_steps(tmp_path)) < STEPS
 
 

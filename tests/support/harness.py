@@ -57,7 +57,14 @@ class Layout(NamedTuple):
 
 
 class RanksFailed(AssertionError):
-    """Some rank did not pass; the message says which, and how."""
+    """Some rank did not pass; the message says which, and how.
+
+    The message has only the end of each log, and `output` has all that the job printed.
+    """
+
+    def __init__(self, message: str, output: str) -> None:
+        super().__init__(message)
+        self.output = output
 
 
 def on_ranks(
@@ -113,7 +120,7 @@ def run_on_ranks(
         failures = _failures(folder, layout, in_time, timeout_s)
         output = _output(folder)
         if failures:
-            raise RanksFailed("\n".join([*failures, *_tails(folder)]))
+            raise RanksFailed("\n".join([*failures, *_tails(folder)]), output)
         return output
     finally:
         shutil.rmtree(folder, ignore_errors=True)

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 import time
 from unittest import mock
 
@@ -11,9 +12,10 @@ import pytest
 import tensorflow as tf
 
 import tfdist
+from tests.support.cli.run import TFDIST
 from tests.support.comm.backends.device import device_strategy
 from tests.support.errors import refused
-from tests.support.harness import Layout, on_ranks, RanksFailed, run_on_ranks
+from tests.support.harness import launch_environ, Layout, on_ranks, RanksFailed, run_on_ranks
 from tests.support.servers import accepted_connections
 from tests.support.training import (
     assert_equal_on_all_ranks,
@@ -210,8 +212,38 @@ def hang_in_horovod():
 @pytest.mark.slow
 @pytest.mark.horovod
 def test_a_collective_that_cannot_be_aborted_ends_the_job():
-    with pytest.raises(RanksFailed, match=f"(?s)Rank 0 exited with code 1.*{TIMEOUT}"):
+    with pytest.raises(RanksFailed, match="Rank 0 exited with code 1") as caught:
         run_on_ranks(hang_in_horovod, Layout(2, 1, "horovod"), 90, {TIMEOUT: "1"})
+    assert TIMEOUT in caught.value.output
+
+
+RANK_1_HANGS = """
+import os, threading, time
+from tfdist.cluster.launch import read_launch
+from tfdist.comm.backends.device import watchdog
+
+if read_launch(os.environ).rank == 1:
+    for _ in range(20):  # their stack traces alone are more than a rank's last lines
+        threading.Thread(target=time.sleep, args=[100], daemon=True).start()
+    watchdog._EXIT_AFTER_S = 1
+    watchdog.start_watchdog().watch("alone", [], lambda: time.sleep(100))
+"""
+
+
+@pytest.mark.slow
+def test_the_command_shows_the_timeout_of_a_rank_whose_output_it_hides(tmp_path):
+    (tmp_path / "script.py").write_text(RANK_1_HANGS)
+    result = subprocess.run(
+        [*TFDIST, "run", "-np", "2", "script.py"],
+        cwd=tmp_path,
+        env=launch_environ(tmp_path) | {TIMEOUT: "1"},
+        capture_output=True,
+        text=True,
+        timeout=90,
+        check=False,
+    )
+    assert result.returncode == 1
+    assert "The collective alone has not finished within 1 s" in result.stdout + result.stderr
 
 
 def test_wrong_variables(monkeypatch):

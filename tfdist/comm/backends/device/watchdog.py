@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 import tensorflow as tf
 from tensorflow.python.eager import context
 
+from tfdist.cluster.events import shown_at_once
 from tfdist.cluster.launch import timeout_s
 from tfdist.comm.health.activity import current_frames
 from tfdist.comm.tensors import host_variable
@@ -142,7 +143,8 @@ class Watchdog:
             "the output of the other ranks, with NCCL_DEBUG=INFO; if it is only slow, raise "
             f"{TIMEOUT}, or set it to 0."
         )
-        _log.error("%s", message)
+        with shown_at_once():  # the stack traces below can fill all of a rank's last lines
+            _log.error("%s", message)
         # Horovod's operations cannot be aborted, and NCCL's abort may block. This timer
         # does not need the interpreter's lock.
         faulthandler.dump_traceback_later(_EXIT_AFTER_S, exit=True, file=_STDERR)
