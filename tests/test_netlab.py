@@ -73,21 +73,23 @@ def test_nothing_is_left_behind():
 @pytest.mark.slow
 @pytest.mark.system
 def test_nothing_is_left_behind_by_a_program_that_is_ended():
+    # The sleeps are short, since Python can delay the handler of a signal that arrives just before
+    # a sleep until that sleep ends.
     program = (
         "import time\n"
         "from tests.support.netlab import Lab\n"
         "with Lab(1) as lab:\n"
         "    print(lab.hosts[0], flush=True)\n"
-        "    time.sleep(60)"
+        "    for _ in range(600):\n"
+        "        time.sleep(0.1)"
     )
-    process = subprocess.Popen(
+    with subprocess.Popen(
         [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, cwd=ROOT
-    )
-    host = process.stdout.readline().strip()
-    assert pathlib.Path("/etc/netns", host).exists()
-    process.terminate()
-    assert process.wait(20) == 128 + signal.SIGTERM
-    process.stdout.close()
+    ) as process:
+        host = process.stdout.readline().strip()
+        assert pathlib.Path("/etc/netns", host).exists()
+        process.terminate()
+        assert process.wait(20) == 128 + signal.SIGTERM
     assert not pathlib.Path("/etc/netns", host).exists()
 
 
